@@ -179,6 +179,7 @@ reclaimPolicy: Delete
 volumeBindingMode: Immediate
 parameters:
   csi.storage.k8s.io/fstype: ext4
+  sectorSize: "512"
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -21,9 +21,17 @@ impl Features {
     /// The satellite runs backup jobs and requests to remotes.
     pub const BACKUPS: Self = Self(1 << 10);
 
+    /// The satellite acts on `Engine.sector_size` and `Engine.wrapped_key`.
+    pub const VOLUME_FORMATS: Self = Self(1 << 11);
+
     /// Every feature of this version.
-    pub const SUPPORTED: Self =
-        Self(Self::FAULT_REPORTS.0 | Self::POOL_REPLACEMENT.0 | Self::SNAPSHOT_TRANSFER.0 | Self::BACKUPS.0);
+    pub const SUPPORTED: Self = Self(
+        Self::FAULT_REPORTS.0
+            | Self::POOL_REPLACEMENT.0
+            | Self::SNAPSHOT_TRANSFER.0
+            | Self::BACKUPS.0
+            | Self::VOLUME_FORMATS.0,
+    );
 
     /// The features that this version shares with a peer that announced `bits`.
     pub fn shared_with(bits: u64) -> Self {

@@ -4,7 +4,7 @@ mod set;
 
 use clap::Subcommand;
 use stor_api::client::Wish;
-use stor_api::objects::{Class, ClassSpec};
+use stor_api::objects::{ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_SECTOR_SIZE};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -43,6 +43,9 @@ pub(crate) enum ClassVerb {
         /// Days between automatic scrubs; 0 disables them [default: the cluster setting]
         #[arg(long, value_name = "DAYS", value_parser = stor_input::duration::days::<u16>)]
         scrub_days: Option<u16>,
+        /// Logical sector size of the volumes: 512 or 4096 [default: 4096]
+        #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector)]
+        sector_size: Option<u32>,
     },
     /// List classes
     List,
@@ -74,9 +77,10 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             spread,
             together,
             scrub_days,
+            sector_size,
         } => {
             let replicas = replicas.unwrap_or(0);
-            let spec = ClassSpec {
+            let mut spec = ClassRequest::from(ClassSpec {
                 name,
                 replicas,
                 pool,
@@ -85,22 +89,25 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
                 spread,
                 together,
                 scrub_days,
-            };
-            if context.handle_dry_run(&Wish::CreateClass(&spec)).await? {
-                return Ok(());
+            });
+            spec.sector_size = sector_size;
+            if context.dry_run {
+                return context.out.plan(&context.client.plan_class(&spec).await?);
             }
-            let class = context.client.create_class(&spec).await?;
+            let class = context.client.create_class_with(&spec).await?;
             context
                 .out
                 .object(&class, |class| format!("class {} created\n", class.spec.name))
         }
         ClassVerb::List => context.out.list(
-            context.client.classes().await?,
+            context.client.classes_with_details().await?,
             "no classes found; create one with `storctl class create NAME`",
             table,
         ),
         ClassVerb::Set(args) => set::set(context, args).await,
-        ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
+        ClassVerb::Describe { name } => context
+            .out
+            .object(&context.client.class_details(&name).await?, describe),
         ClassVerb::Delete { names } => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)
@@ -178,6 +185,10 @@ fn describe(class: &Class) -> String {
             "Scrub days",
             &spec.scrub_days.map(|days| days.to_string()).unwrap_or_default(),
         )
+        .field(
+            "Sector size",
+            spec.sector_size.unwrap_or(DEFAULT_SECTOR_SIZE).to_string(),
+        )
         .field("Volumes", class.volumes.to_string());
     fields.render()
 }
@@ -187,21 +198,9 @@ mod tests {
     use super::*;
 
     fn class(name: &str) -> Class {
-        let spec = ClassSpec {
-            name: name.into(),
-            replicas: 0,
-            pool: None,
-            tags: Vec::new(),
-            transport: None,
-            spread: None,
-            together: None,
-            scrub_days: None,
-        };
-        Class {
-            spec,
-            volumes: 0,
-            revision: 1,
-        }
+        let mut class = Class::default();
+        class.spec.name = name.into();
+        class
     }
 
     #[test]

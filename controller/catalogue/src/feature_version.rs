@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = BACKUPS;
+pub const NEWEST: u32 = VOLUME_FORMATS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -33,3 +33,6 @@ pub const SCHEDULES: u32 = 6;
 
 /// Remotes and backup jobs can be created, and a volume can join a schedule through a property.
 pub const BACKUPS: u32 = 7;
+
+/// A volume can have 512-byte sectors, be encrypted, and be imported.
+pub const VOLUME_FORMATS: u32 = 8;

@@ -158,6 +158,8 @@ pub struct Volume {
     /// The volume was deleted while keeping its snapshots. It cannot be attached, and is removed with its
     /// last snapshot.
     pub deletion_deferred: bool,
+    /// Sector size and encryption.
+    pub format: crate::command::VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.
     pub rolling_back: bool,
     /// Descriptive properties set by users.

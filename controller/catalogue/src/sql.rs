@@ -176,14 +176,14 @@ statements! {
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c \
+        c.sector_size, (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c \
         WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c WHERE c.name = ?";
-    INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, revision) \
-        VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+        c.sector_size, (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c WHERE c.name = ?";
+    INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
+        sector_size, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
-        scrub_days = ?, revision = ? WHERE name = ?";
+        scrub_days = ?, sector_size = ?, revision = ? WHERE name = ?";
     /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
     PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
     DELETE_CLASS = "DELETE FROM classes WHERE name = ?";
@@ -220,7 +220,7 @@ statements! {
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
-        v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
+        v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
         s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited \
@@ -236,6 +236,7 @@ statements! {
     INSERT_VOLUME = "INSERT INTO volumes (id, name, phase, size, epoch, config, owner, clean, clean_before, \
         lineage, min_in_sync, class, wish, created, revision, tenant, blank) \
         VALUES (?, ?, 'creating', ?, 0, 0, NULL, 1, 1, ?, ?, ?, ?, ?, ?, ?, ?)";
+    SET_VOLUME_FORMAT = "UPDATE volumes SET format = ?, revision = ? WHERE id = ?";
     SET_UNFORMATTED = "UPDATE volumes SET blank = ?, revision = ? WHERE id = ?";
     /// Marks all volumes as initialized after a restore, because they may have been used since the backup.
     MARK_VOLUMES_INITIALIZED = "UPDATE volumes SET blank = 0";

@@ -11,7 +11,8 @@ use std::collections::HashMap;
 use stor_api::client::{Error, Wish};
 use stor_api::name;
 use stor_api::objects::{
-    BackupJob, ClassSpec, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec, VolumeState,
+    BackupJob, ClassSpec, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeRequest,
+    VolumeSpec, VolumeState,
 };
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
@@ -158,10 +159,9 @@ impl Controller {
         parameters: &Parameters,
         zone: Option<&String>,
     ) -> Result<(), Status> {
-        let result = self
-            .client
-            .create_volume(&self.spec(name, bytes, parameters, zone))
-            .await;
+        let mut request = VolumeRequest::from(self.spec(name, bytes, parameters, zone));
+        request.sector_size = parameters.sector_size;
+        let result = self.client.create_volume_with(&request).await;
         result.map(drop).map_err(|error| status(&error))
     }
 

@@ -36,6 +36,7 @@ pub(super) struct Parameters {
     pub(super) spread: Option<String>,
     pub(super) together: Option<String>,
     pub(super) min_in_sync: Option<u8>,
+    pub(super) sector_size: Option<u32>,
     /// Passed to the node plugin, which creates the file system.
     pub(super) mkfs_options: Option<String>,
     /// Properties to store with the volume: its claim and its schedule.
@@ -65,6 +66,7 @@ impl Parameters {
         *self = Self {
             class: Some(class),
             min_in_sync: self.min_in_sync,
+            sector_size: self.sector_size,
             mkfs_options: self.mkfs_options.take(),
             properties: std::mem::take(&mut self.properties),
             ..Self::default()
@@ -98,6 +100,13 @@ impl Parameters {
                 "spread" | "replicasOnDifferent" => parsed.spread = text(),
                 "together" | "replicasOnSame" => parsed.together = text(),
                 "minInSync" => parsed.min_in_sync = Some(count(name, value)?),
+                "sectorSize" => {
+                    parsed.sector_size = text()
+                        .as_deref()
+                        .map(size::parse_sector)
+                        .transpose()
+                        .map_err(Status::invalid_argument)?;
+                }
                 "mkfsOptions" | "fsOpts" => parsed.mkfs_options = text(),
                 "schedule" if value.is_empty() => {}
                 "schedule" => {
@@ -107,7 +116,7 @@ impl Parameters {
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
-                         pool, replicas, tags, spread, together, minInSync, mkfsOptions and schedule"
+                         pool, replicas, tags, spread, together, minInSync, sectorSize, mkfsOptions and schedule"
                     )));
                 }
             }

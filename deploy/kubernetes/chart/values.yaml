@@ -60,7 +60,7 @@ node:
     - operator: Exists
 
 # StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync,
-# mkfsOptions and schedule, as in `parameters: {schedule: nightly}`. See docs/admin/kubernetes.md.
+# sectorSize, mkfsOptions and schedule, as in `parameters: {schedule: nightly}`. See docs/admin/kubernetes.md.
 storageClasses:
   - name: stor
     default: false
@@ -72,7 +72,7 @@ storageClasses:
     parameters: {tags: slow}
   # For virtual machine disks: claims with `volumeMode: Block`.
   - name: stor-block
-    parameters: {}
+    parameters: {sectorSize: 512}
   - name: stor-xfs
     fsType: xfs
     parameters: {}

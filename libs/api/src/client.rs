@@ -27,6 +27,7 @@ mod download;
 mod endpoint;
 mod error;
 mod events;
+mod format;
 mod mutation;
 mod node;
 mod read;

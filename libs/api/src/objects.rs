@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 mod backup;
 mod enrollment;
+mod format;
 mod io;
 mod node;
 mod pool;
@@ -20,6 +21,9 @@ mod volume;
 
 pub use backup::{Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME};
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
+pub use format::{
+    AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, Rekey, VolumeDetails, VolumeRequest,
+};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,

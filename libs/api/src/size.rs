@@ -187,6 +187,19 @@ pub fn check_volume(bytes: u64) -> Result<u64, SizeError> {
     }
 }
 
+/// Parses a logical sector size: `512` or `4096`, also written as `512B`, `4K` or `4KiB`.
+pub fn parse_sector(text: &str) -> Result<u32, String> {
+    let lower = text.trim().to_ascii_lowercase();
+    match lower.trim_end_matches(['b', 'i']).replace(' ', "").as_str() {
+        "512" => Ok(512),
+        "4096" | "4k" => Ok(4096),
+        _ => Err(format!(
+            "invalid sector size {:?}: use 512 or 4096",
+            text.chars().take(20).collect::<String>()
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

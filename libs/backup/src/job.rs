@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::error::{Error, ErrorKind};
 use crate::progress::Progress;
-use crate::repository::Repository;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
+use crate::repository::Repository;
 use crate::settings::Settings;
 
 /// What a job does.

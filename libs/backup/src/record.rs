@@ -45,6 +45,12 @@ pub struct Description {
     pub replicas: u8,
     /// Properties of the volume, which include its Kubernetes claim.
     pub properties: BTreeMap<String, String>,
+    /// The logical sector size in bytes, unless it is 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// The wrapped data key of an encrypted volume. The backup then holds its ciphertext.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
     /// The volume had never been handed to a workload.
     pub unformatted: bool,
     /// The run that made the backup, if a schedule did.

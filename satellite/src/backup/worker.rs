@@ -268,8 +268,7 @@ impl Job {
             }
             Work::Verify(record) => repository.verify(record, progress).await?,
             Work::Delete(deletion) => {
-                deletion.perform(&repository, progress)
-                    .await?;
+                deletion.perform(&repository, progress).await?;
             }
         }
         Ok(Summary::default())

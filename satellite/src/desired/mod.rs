@@ -97,6 +97,10 @@ pub struct DesiredEngine {
     pub read_only: bool,
     /// The rate limits for this node's clients.
     pub limits: Limits,
+    /// The logical sector size in bytes.
+    pub sector_size: u32,
+    /// The wrapped data key, if the volume is encrypted and the engine has clients.
+    pub wrapped_key: Option<String>,
     /// See [`Desired::plain`].
     pub plain: bool,
     /// Drain, flush, exit and release the attachment.
@@ -325,6 +329,17 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
             requests: Some(from.max_iops).filter(|limit| *limit > 0),
             bytes: Some(from.max_bytes_per_second).filter(|limit| *limit > 0),
         },
+        sector_size: match from.sector_size {
+            0 | 4096 => 4096,
+            512 => 512,
+            other => {
+                return Err(RowError::Unknown {
+                    field: "the sector size",
+                    text: other.to_string(),
+                });
+            }
+        },
+        wrapped_key: Some(from.wrapped_key).filter(|key| !key.is_empty()),
         plain,
         stop: from.stop,
         volume: volume.try_into()?,

@@ -388,6 +388,8 @@ impl World {
             secondaries: Vec::new(),
             limits: Limits::default(),
             volume,
+            sector_size: 4096,
+            wrapped_key: None,
         };
         let engines = BTreeMap::from([(self.volume, engine)]);
         self.volumes.set(&Desired {

@@ -51,7 +51,10 @@ fn recover(target: &Target) -> anyhow::Result<()> {
             secrets.check_not_in(daemon, cluster.log(daemon).as_bytes())?;
         }
         for node in cluster::STORAGE {
-            let is_state = |path: &std::path::Path| path.extension().is_none_or(|extension| extension != "data" && extension != "meta");
+            let is_state = |path: &std::path::Path| {
+                path.extension()
+                    .is_none_or(|extension| extension != "data" && extension != "meta")
+            };
             ensure!(secrets.check_not_below(&cluster.dir().join(node), &is_state)? > 0);
         }
         Ok(())

@@ -128,7 +128,13 @@ fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
         prepare(cluster, &target, 64)?;
         set_limit(cluster, "4MiB")?;
         let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
-        let has_packs = || files_below(&target.path()).is_ok_and(|files| files.iter().any(|path| path.to_string_lossy().contains("/packs/")));
+        let has_packs = || {
+            files_below(&target.path()).is_ok_and(|files| {
+                files
+                    .iter()
+                    .any(|path| path.to_string_lossy().contains("/packs/"))
+            })
+        };
         wait::until(wait::LONG, "the upload of a pack", || Ok(has_packs()))?;
         cluster.run(cluster.client().cancel_backup_job(&job.id))?;
         wait::until(wait::LONG, "only the repository file remains", || {

@@ -9,6 +9,7 @@
 
 mod disaster;
 mod faults;
+mod formats;
 pub(crate) mod incremental;
 mod schedules;
 mod tenants;

@@ -9,13 +9,7 @@ use super::{Target, storctl};
 fn tenant(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     let file = cluster.scratch().join(name);
     storctl(cluster, &format!("tenant create {name}"))?;
-    storctl(
-        cluster,
-        &format!(
-            "tenant token {name} --file {}",
-            file.display()
-        ),
-    )?;
+    storctl(cluster, &format!("tenant token {name} --file {}", file.display()))?;
     storctl(
         cluster,
         &format!("volume create {name}-db 16MiB --token-file {}", file.display()),
@@ -59,7 +53,16 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
         run(&a, "backup restore a-db@x --remote r --as again")?;
         ensure!(run(&a, "volume list -o name")? == "a-db\nagain\n");
         ensure!(storctl(cluster, "backup list --remote r -o name")? == "a-db@x\nb-db@x\n");
-        let schedule = ["schedule", "create", "n", "--cron", "0 0 1 1 *", "--keep=1", "--remote=r", "--volume=b-db"];
+        let schedule = [
+            "schedule",
+            "create",
+            "n",
+            "--cron",
+            "0 0 1 1 *",
+            "--keep=1",
+            "--remote=r",
+            "--volume=b-db",
+        ];
         ensure!(cluster.storctl(&schedule)?.0 == 0);
         storctl(cluster, "remote revoke r a")?;
         run(&b, "volume set b-db --property stor/schedule=n")?;

@@ -1,7 +1,7 @@
 //! `storctl class set`: changes the settings of a class.
 
 use clap::{ArgGroup, Args};
-use stor_api::objects::{Class, ClassChange, ClassSpec};
+use stor_api::objects::{ClassChange, ClassDetails as Class, ClassSpec};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -40,6 +40,9 @@ pub(crate) struct SetArgs {
     /// Days between automatic scrubs; 0 disables them; '' for the cluster setting
     #[arg(long, group = "change", value_name = "DAYS", value_parser = scrub_days)]
     scrub_days: Option<ScrubDays>,
+    /// Logical sector size of new volumes: 512 or 4096
+    #[arg(long, group = "change", value_name = "BYTES", value_parser = stor_api::size::parse_sector)]
+    sector_size: Option<u32>,
 }
 
 /// The value of `--scrub-days`. `None` selects the cluster setting.
@@ -71,6 +74,7 @@ impl SetArgs {
         change.spread.clone_from(&self.spread);
         change.together.clone_from(&self.together);
         change.scrub_days = self.scrub_days.map(|days| days.0);
+        change.sector_size = self.sector_size;
         change
     }
 }
@@ -82,7 +86,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
             .out
             .plan(&context.client.plan_class_change(name, &change).await?);
     }
-    let before = context.client.class(name).await?.spec;
+    let before = context.client.class_details(name).await?.spec;
     let class = context.client.change_class(name, &change).await?;
     let result = if class.spec == before {
         "unchanged"
@@ -92,7 +96,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     context
         .out
         .object(&class, |_| format!("class {name} {result}\n"))?;
-    for remark in effects_on_volumes(&before, &class) {
+    for remark in effects_on_volumes(&before.into(), &class) {
         context.out.remark(&remark);
     }
     Ok(())
@@ -100,7 +104,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
 
 /// Describes what the change means for the existing volumes of the class.
 fn effects_on_volumes(before: &ClassSpec, class: &Class) -> Vec<String> {
-    let after = &class.spec;
+    let after = &ClassSpec::from(class.spec.clone());
     let volumes = match class.volumes {
         0 => return Vec::new(),
         1 => "the existing volume".to_owned(),
@@ -164,16 +168,10 @@ mod tests {
     fn output_explains_the_effect_on_existing_volumes() {
         let before: ClassSpec = serde_json::from_str(r#"{"name": "gold"}"#).unwrap();
         let effects = |flag, volumes| {
-            let spec = parse(&[flag]).unwrap().apply_to(before.clone());
-            effects_on_volumes(
-                &before,
-                &Class {
-                    spec,
-                    volumes,
-                    revision: 1,
-                },
-            )
-            .join("\n")
+            let mut class = Class::default();
+            class.spec = parse(&[flag]).unwrap().apply_to(before.clone()).into();
+            class.volumes = volumes;
+            effects_on_volumes(&before, &class).join("\n")
         };
         assert_eq!(effects("--spread=zone", 0), "");
         assert!(effects("--spread=zone", 2).ends_with("volume set VOLUME --class gold`"));

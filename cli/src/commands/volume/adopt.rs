@@ -1,8 +1,7 @@
 //! `storctl volume adopt`: recovers a volume that is locked because the catalogue is older than the data on
 //! its replicas.
 
-use stor_api::client::Wish;
-use stor_api::objects::VolumeAdoption;
+use stor_api::objects::{AdoptionRequest, VolumeAdoption};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -26,6 +25,12 @@ pub(crate) struct AdoptArgs {
     /// With --id: tenant that will own the volume [default: none]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "id")]
     tenant: Option<String>,
+    /// With --id: sector size of the volume, which its replicas do not record [default: 4096]
+    #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector, requires = "id")]
+    sector_size: Option<u32>,
+    /// With --id: the `wrapped_key` that an encrypted volume, or one of its backups, had in JSON output
+    #[arg(long, value_name = "KEY", requires = "id")]
+    wrapped_key: Option<String>,
 }
 
 pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Failure> {
@@ -34,17 +39,18 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
         id,
         force,
         tenant,
+        sector_size,
+        wrapped_key,
     } = args;
-    let adoption = VolumeAdoption { id, force, tenant };
-    let request = Wish::AdoptVolume {
-        name: &name,
-        adoption: &adoption,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
+    let mut adoption = AdoptionRequest::from(VolumeAdoption { id, force, tenant });
+    (adoption.sector_size, adoption.wrapped_key) = (sector_size, wrapped_key);
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_adoption(&name, &adoption).await?);
     }
     if force && !context.yes {
-        let plan = context.client.plan(&request).await?;
+        let plan = context.client.plan_adoption(&name, &adoption).await?;
         let question = format!(
             "Volume {name} will be adopted from the replicas that have reported:\n  {}\nData stored only on \
              other replicas will be lost.",
@@ -52,7 +58,7 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
         );
         confirm(&question, &format!("storctl volume adopt {name} --force"))?;
     }
-    let volume = context.client.adopt_volume(&name, &adoption).await?;
+    let volume = context.client.adopt_volume_with(&name, &adoption).await?;
     context.out.object(&volume, |volume| {
         let in_sync: Vec<&str> = volume
             .replicas

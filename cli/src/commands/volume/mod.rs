@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use stor_api::client::{Client, Error, Filter, Wish};
-use stor_api::objects::{Replica, ReplicaState, RestoreSpec, Volume, VolumeSpec, VolumeState};
+use stor_api::objects::{
+    Replica, ReplicaState, RestoreSpec, Volume, VolumeDetails, VolumeRequest, VolumeSpec, VolumeState,
+};
 use stor_api::size;
 
 use crate::commands::completion;
@@ -150,6 +152,10 @@ pub(crate) struct CreateArgs {
     /// replicas]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
+    /// Logical sector size: 512 for disk images and file systems made on ordinary disks, or 4096 [default: from the
+    /// class, otherwise 4096]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse_sector, conflicts_with_all = ["from_snapshot", "from_volume"])]
+    sector_size: Option<u32>,
     /// Tenant that owns the volume [default: the tenant of your token, if any]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
     tenant: Option<String>,
@@ -177,9 +183,11 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
                     tenant,
                     volume: None,
                 };
-                client.volumes(&filter).await?
+                client.volumes_with_details(&filter).await?
             };
-            context.out.list(volumes, &empty_message, render::table)
+            context.out.list(volumes, &empty_message, |all| {
+                render::table(&all.iter().map(|one| one.volume.clone()).collect::<Vec<_>>())
+            })
         }
         VolumeVerb::Describe { name } => context.out.object(&find(client, &name).await?, render::describe),
         VolumeVerb::Resize {
@@ -243,11 +251,11 @@ pub(crate) async fn restore_snapshot(
 }
 
 /// Finds a volume by name or, since logs and directories use it, by id.
-async fn find(client: &Client, name: &str) -> Result<Volume, Failure> {
+async fn find(client: &Client, name: &str) -> Result<VolumeDetails, Failure> {
     let is_id = name.len() == 36 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-    match client.volume(name).await {
+    match client.volume_details(name).await {
         Err(error @ Error::NotFound { .. }) if is_id => {
-            let mut volumes = client.volumes(&Filter::default()).await?.into_iter();
+            let mut volumes = client.volumes_with_details(&Filter::default()).await?.into_iter();
             Ok(volumes
                 .find(|volume| volume.id.eq_ignore_ascii_case(name))
                 .ok_or(error)?)
@@ -312,7 +320,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
         _ => return restore(context, args).await,
     };
-    let spec = VolumeSpec {
+    let mut spec = VolumeRequest::from(VolumeSpec {
         name: args.name,
         size_bytes: requested.bytes,
         class: args.class,
@@ -324,7 +332,8 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         near: parse::properties(args.near)?,
         min_in_sync: args.min_in_sync,
         tenant: args.tenant,
-    };
+    });
+    spec.sector_size = args.sector_size;
     if let Some(requested) = requested.rounded_from {
         context.out.remark(&format!(
             "size rounded up from {requested} to {} bytes, a multiple of {}",
@@ -332,17 +341,15 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
             size::BLOCK
         ));
     }
-    if context.handle_dry_run(&Wish::CreateVolume(&spec)).await? {
-        return Ok(());
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_volume(&spec).await?);
     }
-    let volume = context.client.create_volume(&spec).await?;
+    let mut volume = context.client.create_volume_with(&spec).await?;
     // A new volume is always in the state `Creating` in the response to the create request.
     let already_existed = volume.state != VolumeState::Creating;
-    let volume = if context.no_wait {
-        volume
-    } else {
-        wait_until_created(context, &spec.name).await?
-    };
+    if !context.no_wait {
+        volume.volume = wait_until_created(context, &spec.name).await?;
+    }
     context.out.object(&volume, |volume| {
         let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
         let (name, size) = (&volume.name, size::format(volume.size_bytes));

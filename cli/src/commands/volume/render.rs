@@ -130,7 +130,7 @@ fn properties(volume: &Volume) -> String {
     each.collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn describe(volume: &Volume) -> String {
+pub(super) fn describe(volume: &stor_api::objects::VolumeDetails) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", volume.name.as_str())
@@ -147,6 +147,7 @@ pub(super) fn describe(volume: &Volume) -> String {
             "Growing to",
             &volume.growing_to_bytes.map(size::format).unwrap_or_default(),
         )
+        .field("Sector size", volume.sector_size.to_string())
         .field("State", state(volume.state))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
@@ -466,11 +467,19 @@ mod tests {
 
     #[test]
     fn describe_output() {
-        insta::assert_snapshot!(plain(&describe(&volume())));
+        insta::assert_snapshot!(plain(&describe(&stor_api::objects::VolumeDetails::new(
+            volume(),
+            4096,
+            None
+        ))));
     }
 
     #[test]
     fn describe_output_for_detached_volume() {
-        insta::assert_snapshot!(plain(&describe(&detached())));
+        insta::assert_snapshot!(plain(&describe(&stor_api::objects::VolumeDetails::new(
+            detached(),
+            4096,
+            None
+        ))));
     }
 }

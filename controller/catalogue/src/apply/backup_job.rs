@@ -101,7 +101,11 @@ impl Apply<'_> {
             Task::Backup(description) if !self.dry_run && !description.snapshot_id.is_nil() => {
                 // The last bits of an ID are random, so this one is unused.
                 let id = Uuid::from_u128(job.id.as_u128() ^ 1 << 16);
-                self.insert_backup_job((id, &job.remote), &Task::Delete(Deletion::of_unfinished(description))).await
+                self.insert_backup_job(
+                    (id, &job.remote),
+                    &Task::Delete(Deletion::of_unfinished(description)),
+                )
+                .await
             }
             _ => Ok(()),
         }

@@ -135,6 +135,8 @@ impl Apply<'_> {
             description.replicas = u8::try_from(volume.lasting_replicas()).unwrap_or(u8::MAX);
             description.class = volume.spec.class;
             description.properties = volume.properties;
+            description.sector_size = volume.format.sector_size;
+            description.wrapped_key = volume.format.wrapped_key;
         }
         self.insert_backup_job(job, &Task::Backup(description)).await
     }

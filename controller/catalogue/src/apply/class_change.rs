@@ -14,6 +14,7 @@ impl Apply<'_> {
     pub(super) async fn change_class(&mut self, spec: &StoredClassSpec, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Class, &spec.name);
         self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
+        self.require_sector_size_support(spec.sector_size, &object)?;
         let Some(class) = load::class(self.conn, &spec.name).await? else {
             return Err(Rejected::NotFound { object }.into());
         };
@@ -39,6 +40,7 @@ impl Apply<'_> {
             .bind(&spec.anti_affinity)
             .bind(&spec.affinity)
             .bind(spec.scrub_days)
+            .bind(spec.sector_size)
             .bind(integer(self.index))
             .bind(&spec.name)
             .execute(&mut *self.conn)
@@ -55,6 +57,7 @@ fn has_same_placement(old: &StoredClassSpec, new: &StoredClassSpec) -> bool {
     let new_placement = StoredClassSpec {
         transport: old.transport.clone(),
         scrub_days: old.scrub_days,
+        sector_size: old.sector_size,
         ..new.clone()
     };
     new_placement == *old

@@ -36,6 +36,7 @@ mod tenant;
 mod tombstone;
 mod view_change;
 mod volume;
+mod volume_format;
 mod volume_settings;
 
 pub use recovery::is_newer_view;
@@ -341,6 +342,7 @@ impl Apply<'_> {
                 after,
                 expired,
             } => Box::pin(self.prune_snapshots(*schedule, *after, expired)),
+            Action::RekeyVolume { name, old, new } => Box::pin(self.rekey_volume(name, old, new)),
             Action::CreateRemote(spec) => Box::pin(self.create_remote(spec)),
             Action::ChangeRemote { spec, expect } => Box::pin(self.change_remote(spec, *expect)),
             Action::DeleteRemote { name, expect } => Box::pin(self.delete_remote(name, *expect)),

@@ -254,6 +254,7 @@ impl Apply<'_> {
 
     pub(super) async fn create_class(&mut self, spec: &StoredClassSpec) -> ApplyResult {
         let object = Object::new(Kind::Class, &spec.name);
+        self.require_sector_size_support(spec.sector_size, &object)?;
         if let Some(class) = load::class(self.conn, &spec.name).await? {
             if class.spec == *spec {
                 return Ok(Outcome::Unchanged);
@@ -276,6 +277,7 @@ impl Apply<'_> {
             .bind(&spec.anti_affinity)
             .bind(&spec.affinity)
             .bind(spec.scrub_days)
+            .bind(spec.sector_size)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
@@ -354,6 +356,9 @@ fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String
         ("spread", &current.anti_affinity, &spec.anti_affinity),
         ("together", &current.affinity, &spec.affinity),
     ];
+    if current.sector_size != spec.sector_size {
+        return "it has another sector size".to_owned();
+    }
     if current.scrub_days != spec.scrub_days {
         return match current.scrub_days {
             Some(days) => format!("its volumes are scrubbed every {days} days"),

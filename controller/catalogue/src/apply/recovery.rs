@@ -189,6 +189,7 @@ impl Apply<'_> {
     pub(super) async fn adopt_volume(&mut self, adoption: &Adoption) -> ApplyResult {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = load::volume(self.conn, adoption.volume).await?;
+        self.require_format_support(&adoption.format, &object)?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -196,6 +197,7 @@ impl Apply<'_> {
         let id = adoption.volume.to_string();
         if before.is_none() {
             self.insert_adopted(adoption).await?;
+            self.set_format(adoption.volume, &adoption.format).await?;
         }
         sqlx::query(sql::DELETE_REPLICAS)
             .bind(&id)

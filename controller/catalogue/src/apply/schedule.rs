@@ -105,18 +105,28 @@ impl Apply<'_> {
 
     /// Checks that a volume of `tenant` may join a schedule through its property. A volume must not appear to be
     /// protected by a schedule that does not exist, or reach a remote that its tenant may not use.
-    pub(super) async fn require_joinable_schedule(&mut self, name: &str, tenant: Option<&str>) -> ApplyResult<()> {
+    pub(super) async fn require_joinable_schedule(
+        &mut self,
+        name: &str,
+        tenant: Option<&str>,
+    ) -> ApplyResult<()> {
         let found = schedule::named(self.conn, name).await?;
         let schedule = found.filter(|one| one.spec.target != Target::Catalogue);
         let schedule = schedule.ok_or_else(|| Rejected::NotFound { object: object(name) })?;
         let Some(remote) = &schedule.spec.remote else {
             return Ok(());
         };
-        if backup::remote(self.conn, remote).await?.is_some_and(|remote| remote.is_granted_to(tenant)) {
+        if backup::remote(self.conn, remote)
+            .await?
+            .is_some_and(|remote| remote.is_granted_to(tenant))
+        {
             return Ok(());
         }
         let tenant = tenant.unwrap_or_default();
-        Err(wrong_state(name, format!("backs up to remote {remote}, which was not granted to tenant {tenant}")))
+        Err(wrong_state(
+            name,
+            format!("backs up to remote {remote}, which was not granted to tenant {tenant}"),
+        ))
     }
 
     pub(super) async fn delete_schedule(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
@@ -269,11 +279,14 @@ impl Apply<'_> {
         let is_targeted = match &schedule.spec.target {
             Target::Volume(name) => *name == volume.name,
             Target::Class(class) => volume.spec.class.as_ref() == Some(class),
-            Target::Selector(terms) => terms.iter().all(|(key, value)| volume.properties.get(key) == Some(value)),
+            Target::Selector(terms) => terms
+                .iter()
+                .all(|(key, value)| volume.properties.get(key) == Some(value)),
             Target::Catalogue => false,
         };
         if !is_targeted {
-            self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref()).await?;
+            self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref())
+                .await?;
         }
         let volume = volume.row.volume;
         self.require_earlier_run_finished((volume.0, &new.volume), schedule.id)

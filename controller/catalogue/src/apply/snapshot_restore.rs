@@ -78,6 +78,9 @@ impl Apply<'_> {
         let id = new.id.to_string();
         let unformatted = self.snapshot_is_unformatted(snapshot.id).await?;
         self.insert_volume(new, unformatted).await?;
+        if let Some(source) = load::volume(self.conn, snapshot.volume).await? {
+            self.set_format(new.id, &source.format).await?;
+        }
         sqlx::query(sql::SET_VOLUME_SOURCE)
             .bind(snapshot.id.to_string())
             .bind(&id)

@@ -16,6 +16,7 @@ use crate::sql;
 impl Apply<'_> {
     pub(super) async fn create_volume(&mut self, new: &NewVolume) -> ApplyResult {
         let object = Object::new(Kind::Volume, &new.name);
+        self.require_format_support(&new.format, &object)?;
         if let Some(volume) = load::volume_named(self.conn, &new.name).await? {
             self.reject_foreign_volume(&volume)?;
             if volume.phase == VolumePhase::Deleting {
@@ -25,6 +26,9 @@ impl Apply<'_> {
                 return Err(Rejected::State { object, state }.into());
             }
             ensure_not_deleted(&volume)?;
+            if let Some(difference) = super::volume_format::difference(&volume, &new.format) {
+                return Err(Rejected::Exists { object, difference }.into());
+            }
             if volume.spec == new.spec {
                 return Ok(Outcome::Unchanged);
             }
@@ -50,6 +54,7 @@ impl Apply<'_> {
         }
         let id = new.id.to_string();
         self.insert_volume(new, true).await?;
+        self.set_format(new.id, &new.format).await?;
         for (replica, placement) in (0_u32..).zip(&new.placements) {
             sqlx::query(sql::INSERT_REPLICA)
                 .bind(&id)

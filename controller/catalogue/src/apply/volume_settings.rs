@@ -15,11 +15,11 @@ use super::replica::ensure_available;
 use super::{Apply, ApplyResult, Severity, expect_revision, json};
 use crate::command::{Attach, Purpose, RateLimits};
 use crate::feature_version::BACKUPS;
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
-use crate::load;
 
 /// Whether this attach marks an unformatted volume as initialized, because the client may write to it
 /// immediately.
@@ -102,7 +102,8 @@ impl Apply<'_> {
         if let Some(schedule) = changes.get(SCHEDULE_PROPERTY).filter(|name| !name.is_empty())
             && self.feature_version >= BACKUPS
         {
-            self.require_joinable_schedule(schedule, volume.spec.tenant.as_deref()).await?;
+            self.require_joinable_schedule(schedule, volume.spec.tenant.as_deref())
+                .await?;
         }
         stor_api::name::check_properties(&properties).map_err(|error| Rejected::State {
             object: object.clone(),

@@ -39,6 +39,7 @@ pub use schedule::{Retention, RunBatch, ScheduleRun, StoredScheduleSpec, Target}
 pub use snapshot::{CloneSpec, NewSnapshot, Restore, RollBack};
 pub use volume::{
     ForcedDelete, NewVolume, Placement, RateLimits, ReplicaCount, StoredClassSpec, StoredVolumeSpec,
+    VolumeFormat,
 };
 
 /// The client on whose behalf a command is proposed.
@@ -745,6 +746,15 @@ pub enum Action {
         /// The view in which those replicas were in sync. `None` skips the check.
         #[serde(default)]
         expect: Option<View>,
+    },
+    /// Replaces the wrapped key of an encrypted volume.
+    RekeyVolume {
+        /// Volume name.
+        name: String,
+        /// The wrapped key that the client has read.
+        old: String,
+        /// The new wrapped key.
+        new: String,
     },
     /// Creates a remote.
     CreateRemote(Box<StoredRemoteSpec>),

@@ -45,6 +45,9 @@ pub struct Adoption {
     /// The tenant of a volume that the catalogue does not know. A known volume keeps its tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// The format of a volume that the catalogue does not know.
+    #[serde(default, skip_serializing_if = "super::VolumeFormat::is_default")]
+    pub format: super::VolumeFormat,
 }
 
 /// One replica of an [`Adoption`].

@@ -34,6 +34,9 @@ pub struct StoredClassSpec {
     /// Days between scrubs. `None` uses the cluster default, and 0 disables scheduled scrubs.
     #[serde(default)]
     pub scrub_days: Option<u16>,
+    /// Sector size of new volumes, unless it is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
 }
 
 impl StoredClassSpec {
@@ -47,6 +50,7 @@ impl StoredClassSpec {
                 ("transport", spec.transport.clone()),
                 ("spread", spec.anti_affinity.clone()),
                 ("together", spec.affinity.clone()),
+                ("sector size", spec.sector_size.map(|size| size.to_string())),
                 ("scrub days", spec.scrub_days.map(|days| days.to_string())),
             ]
         };
@@ -100,6 +104,29 @@ impl StoredVolumeSpec {
     }
 }
 
+/// How clients see a volume's data. Only the wrapped key ever changes, and copies of the volume inherit all of it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct VolumeFormat {
+    /// Logical sector size in bytes, unless it is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// The data key of an encrypted volume, wrapped by a client. The cluster does not interpret it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+}
+
+impl VolumeFormat {
+    /// Whether every release supports the format.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The logical sector size in bytes.
+    pub fn sector_bytes(&self) -> u32 {
+        self.sector_size.unwrap_or(stor_api::objects::DEFAULT_SECTOR_SIZE)
+    }
+}
+
 /// A desired number of replicas; see [`super::Action::SetReplicaCount`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaCount {
@@ -138,6 +165,9 @@ pub struct NewVolume {
     pub min_in_sync: u8,
     /// The locations of the replicas, indexed by replica number.
     pub placements: Vec<Placement>,
+    /// The format of the volume. One that is restored from a snapshot gets that of its source instead.
+    #[serde(default, skip_serializing_if = "VolumeFormat::is_default")]
+    pub format: VolumeFormat,
 }
 
 /// The location chosen for one replica, with the assumptions on which the choice is based.

@@ -120,6 +120,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 anti_affinity: row.try_get("spread")?,
                 affinity: row.try_get("together")?,
                 scrub_days: row.try_get("scrub_days")?,
+                sector_size: row.try_get("sector_size")?,
             },
             volumes: row.try_get("volumes")?,
             revision: row.try_get("revision")?,
@@ -182,6 +183,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             scrub: Scrub::from_joined_row(row)?,
             unformatted: row.try_get("blank")?,
             deletion_deferred: row.try_get("retired")?,
+            format: json(row, "format")?,
             rolling_back: row.try_get("goes_back")?,
             properties: json(row, "properties")?,
             pinned_class: match row.try_get::<Option<&str>, _>("pinned_class")? {

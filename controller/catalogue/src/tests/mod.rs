@@ -174,6 +174,7 @@ async fn replaying_the_log_produces_the_same_database() {
         anti_affinity: Some("zone".into()),
         affinity: None,
         scrub_days: None,
+        sector_size: None,
     }))
     .await
     .unwrap();

@@ -130,6 +130,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
             anti_affinity: None,
             affinity: None,
             scrub_days: None,
+            sector_size: None,
         })
     };
     assert_eq!(c.run(class(3, Some("fuse"))).await, Ok(Outcome::Created));

@@ -36,6 +36,7 @@ fn gold(replicas: u8, scrub_days: Option<u16>) -> StoredClassSpec {
         anti_affinity: None,
         affinity: None,
         scrub_days,
+        sector_size: None,
     }
 }
 

@@ -297,6 +297,7 @@ pub fn restore<'a>(
         }
         let needs = Needs {
             near: &std::collections::BTreeMap::new(),
+            format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
             restrict: &|node, observed| {
                 if observed
                     .node(&node.name)

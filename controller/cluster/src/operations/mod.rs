@@ -19,6 +19,7 @@ pub mod replicas;
 pub mod restore;
 mod restore_targets;
 pub mod volume_create;
+pub mod volume_format;
 pub mod volume_update;
 
 use futures_util::future::BoxFuture;

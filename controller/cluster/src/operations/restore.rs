@@ -2,7 +2,7 @@
 
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
-use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec};
+use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotReplica, SnapshotReplicaPhase};
@@ -119,6 +119,7 @@ async fn draft(view: &mut ReadView, row: &Snapshot, spec: &RestoreSpec) -> Resul
         spec: volume_spec(spec, row.size, row.tenant.clone())?,
         min_in_sync: 1,
         placements: Vec::new(),
+        format: VolumeFormat::default(),
     };
     let restore = unplaced(new, row);
     let copies = ready_copies(row);
@@ -152,6 +153,7 @@ pub(crate) async fn draft_retry(view: &mut ReadView, row: &Snapshot, volume: &Vo
         spec: volume.spec.clone(),
         min_in_sync: volume.row.min_in_sync,
         placements: Vec::new(),
+        format: VolumeFormat::default(),
     };
     place(view, row, placement_spec, unplaced(new, row)).await
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::objects::{PlacementVerdict, Plan, VolumeSpec};
+use stor_api::objects::{PlacementVerdict, Plan, VolumeRequest};
 use stor_api::{name, size};
-use stor_catalogue::command::{NewVolume, Placement, StoredVolumeSpec};
+use stor_catalogue::command::{NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
+use stor_catalogue::feature_version::VOLUME_FORMATS;
 use stor_catalogue::{Action, load};
 use stor_replication::ids::{Lineage, VolumeId};
 use stor_replication::volume_row::MAX_REPLICAS;
@@ -20,26 +21,46 @@ use crate::observed::Observations;
 use crate::placement;
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
-pub fn create(ctx: &Context, spec: VolumeSpec, options: Options) -> Running<'_> {
+pub fn create(ctx: &Context, spec: VolumeRequest, options: Options) -> Running<'_> {
     Box::pin(async move {
         name::check_properties(&spec.near).map_err(OperationError::invalid)?;
         let near = spec.near.clone();
+        let format = format_of(ctx, &spec).await?;
         let (name, mut validated) = check_spec(spec)?;
         if let Some(tenant) = ctx.tenant() {
             validated.tenant = Some(tenant.to_owned());
         }
         let needs = Needs {
             near: &near,
+            format,
             restrict: &|_, _| {},
         };
         place(ctx, (&name, &validated), &needs, &Action::CreateVolume, options).await
     })
 }
 
-/// What a new volume needs of its nodes, in addition to its spec.
+/// The format of a requested volume. Without a sector size, that of the class applies. A repeated request still
+/// matches its volume after the class has changed.
+pub(super) async fn format_of(ctx: &Context, request: &VolumeRequest) -> Result<VolumeFormat> {
+    let mut sector_size = request.sector_size;
+    if let (None, Some(class)) = (sector_size, &request.class) {
+        let mut view = ctx.read_view().await?;
+        sector_size = match load::volume_named(view.rows(), &request.name).await? {
+            Some(existing) => existing.format.sector_size,
+            None => load::class(view.rows(), class)
+                .await?
+                .and_then(|class| class.spec.sector_size),
+        };
+    }
+    super::volume_format::check(sector_size, request.wrapped_key.clone())
+}
+
+/// What a new volume needs in addition to its spec.
 pub(super) struct Needs<'a> {
     /// The properties of the nodes to prefer.
     pub(super) near: &'a BTreeMap<String, String>,
+    /// Its sector size and encryption.
+    pub(super) format: VolumeFormat,
     /// Excludes a node, or some of its pools.
     pub(super) restrict: &'a (dyn Fn(&mut placement::Node, &Observations) + Sync),
 }
@@ -68,6 +89,10 @@ pub(super) async fn place(
         if options.dry_run {
             return preview(&mut view, &action, Plan { steps, placement }).await;
         }
+        // An older controller would ignore the format.
+        if !needs.format.is_default() && load::feature_version(view.rows()).await? < VOLUME_FORMATS {
+            view.check(&action).await??;
+        }
         drop(view);
         if let Some(outcome) = propose_placed(ctx, action).await? {
             return Ok(Done::Applied(outcome));
@@ -87,7 +112,7 @@ pub fn check_replicas(replicas: u8) -> Result<u8> {
     Ok(replicas)
 }
 
-fn check_spec(spec: VolumeSpec) -> Result<(String, StoredVolumeSpec)> {
+fn check_spec(spec: VolumeRequest) -> Result<(String, StoredVolumeSpec)> {
     name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
     let converted = StoredVolumeSpec {
         size: size::check_volume(spec.size_bytes).map_err(OperationError::invalid)?,
@@ -135,6 +160,7 @@ async fn draft(
         spec: spec.clone(),
         min_in_sync,
         placements: Vec::new(),
+        format: needs.format.clone(),
     };
     if load::volume_named(view.rows(), name).await?.is_some() {
         return Ok((new, Vec::new()));

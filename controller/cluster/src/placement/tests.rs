@@ -372,6 +372,7 @@ fn class_change_keeps_the_online_replica() {
         anti_affinity: None,
         affinity: None,
         scrub_days: None,
+        sector_size: None,
     };
     for offline_index in [0, 1] {
         let mut nodes = vec![node("s1", &[]), node("s2", &[])];

@@ -108,7 +108,9 @@ impl Dispatcher {
                 }
                 None => match restore_obstacle(conn, &job, observed).await? {
                     Some((reason, is_final)) => {
-                        let since = *blocked.entry(job.id).or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
+                        let since = *blocked
+                            .entry(job.id)
+                            .or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
                         if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
                             Some(finish(conn, &job, Err(reason)).await?)
                         } else {
@@ -257,26 +259,43 @@ async fn candidates(
 }
 
 /// Returns what keeps a restore from completing, and whether that is final.
-async fn restore_obstacle(conn: &mut SqliteConnection, job: &Job, observed: &Observations) -> sqlx::Result<Option<(String, bool)>> {
+async fn restore_obstacle(
+    conn: &mut SqliteConnection,
+    job: &Job,
+    observed: &Observations,
+) -> sqlx::Result<Option<(String, bool)>> {
     let Task::Restore { target, .. } = &job.task else {
         return Ok(None);
     };
-    let Some(volume) = load::volume(conn, VolumeId(*target)).await?.filter(|volume| !volume.unverified) else {
+    let Some(volume) = load::volume(conn, VolumeId(*target))
+        .await?
+        .filter(|volume| !volume.unverified)
+    else {
         return Ok(None);
     };
     let obstacles = volume.row.in_sync().filter_map(|id| {
-        volume.locations.get(&id).filter(|location| location.phase == ReplicaPhase::Creating)?;
+        volume
+            .locations
+            .get(&id)
+            .filter(|location| location.phase == ReplicaPhase::Creating)?;
         let node = &volume.row.replicas.get(&id)?.node;
         if observed.silence(node) >= NODE_TIMEOUT {
             return Some((format!("node {node} is offline"), true));
         }
         let status = observed.node(node)?.backup_jobs.get(&job.id)?;
-        if matches!(status.state(), BackupJobState::Failed | BackupJobState::FailedLocally) {
+        if matches!(
+            status.state(),
+            BackupJobState::Failed | BackupJobState::FailedLocally
+        ) {
             return Some((status.error.clone(), true));
         }
         let replica = observed.replica(node, volume.row.volume, id)?;
-        matches!(replica.state(), ReplicaState::Failed | ReplicaState::Missing)
-            .then(|| (format!("node {node} cannot create its replica: {}", replica.error), false))
+        matches!(replica.state(), ReplicaState::Failed | ReplicaState::Missing).then(|| {
+            (
+                format!("node {node} cannot create its replica: {}", replica.error),
+                false,
+            )
+        })
     });
     Ok(obstacles.max_by_key(|(_, is_final)| *is_final))
 }

@@ -108,6 +108,7 @@ fn class_overrides_scrub_interval() {
             anti_affinity: None,
             affinity: None,
             scrub_days: days,
+            sector_size: None,
         },
         volumes: 1,
         revision: 1,

@@ -146,6 +146,7 @@ pub fn adoption(
         owner: owner(id, row, findings),
         replicas,
         tenant: None,
+        format: stor_catalogue::command::VolumeFormat::default(),
     };
     Ok(AdoptionPlan {
         steps: steps(&candidates, best, &adoption, row),

@@ -286,6 +286,8 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
         attachment: attached.number,
         read_only: attached.read_only,
     };
+    // An engine without clients only copies and compares stored blocks.
+    let format = Some(&volume.format).filter(|_| attachment.transport != "none");
     Some(proto::Engine {
         attachment: attachment.number,
         forwards: !owns,
@@ -317,6 +319,10 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
             blank: volume.unformatted,
             ..wire::volume(&volume.row, &volume.name, addresses)
         }),
+        sector_size: format.and_then(|format| format.sector_size).unwrap_or(0),
+        wrapped_key: format
+            .and_then(|format| format.wrapped_key.clone())
+            .unwrap_or_default(),
         max_iops: volume.limits.requests.unwrap_or(0),
         max_bytes_per_second: volume.limits.bytes.unwrap_or(0),
     })

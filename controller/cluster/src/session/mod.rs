@@ -451,6 +451,12 @@ impl Session<'_> {
         let Some(mut desired) = loaded.map_err(|e| error_status(self.cluster, &e.into()))? else {
             return Err(Status::not_found(format!("node {} was deleted", self.node)));
         };
+        if !self.features.contains(Features::VOLUME_FORMATS) {
+            // A downgraded satellite would write plaintext to an encrypted volume.
+            desired
+                .engines
+                .retain(|engine| engine.sector_size == 0 && engine.wrapped_key.is_empty());
+        }
         desired.plain_data = self.cluster.policy.plain_data;
         let content = Desired {
             revision: 0,

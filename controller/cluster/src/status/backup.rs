@@ -48,6 +48,10 @@ pub fn backup(remote: &str, entry: Entry) -> Backup {
     (backup.size_bytes, backup.data_bytes) = (description.size_bytes, record.data_bytes);
     (backup.read_bytes, backup.uploaded_bytes) = (record.read_bytes, record.uploaded_bytes);
     (backup.class, backup.replicas) = (description.class, description.replicas);
+    backup.sector_size = description
+        .sector_size
+        .unwrap_or(stor_api::objects::DEFAULT_SECTOR_SIZE);
+    backup.wrapped_key = description.wrapped_key;
     backup.properties = description.properties;
     backup.schedule = description.run.map(|run| run.schedule);
     (backup.created, backup.finished) = (description.created, record.finished);

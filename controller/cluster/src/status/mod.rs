@@ -27,5 +27,5 @@ pub use schedules::schedule;
 pub use snapshot::snapshot;
 pub use summary::volume_state_name;
 pub use tombstone::tombstone;
-pub use volume::{replicas, user_attachments, volume, volume_health};
+pub use volume::{replicas, user_attachments, volume, volume_details, volume_health};
 pub use waits::{is_rolled_back, scan_waits};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use stor_api::objects::{
-    Class, ClassSpec, Disk, Event, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState, Orphan, Pool,
-    PoolState, Severity, Transport,
+    ClassDetails, ClassSpec, Disk, Event, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState, Orphan,
+    Pool, PoolState, Severity, Transport,
 };
 use stor_catalogue::{command, row};
 use stor_proto::satellite as proto;
@@ -111,22 +111,23 @@ pub fn pool(row: &row::Pool, observed: &Observations) -> Pool {
 }
 
 /// Builds the API object for a class.
-pub fn class(row: &row::Class) -> Class {
+pub fn class(row: &row::Class) -> ClassDetails {
     let spec = &row.spec;
-    Class {
-        spec: ClassSpec {
-            name: spec.name.clone(),
-            replicas: spec.replicas,
-            pool: spec.pool.clone(),
-            tags: spec.tags.clone(),
-            transport: spec.transport.clone(),
-            spread: spec.anti_affinity.clone(),
-            together: spec.affinity.clone(),
-            scrub_days: spec.scrub_days,
-        },
-        volumes: row.volumes,
-        revision: row.revision,
+    let mut class = ClassDetails::default();
+    class.spec = ClassSpec {
+        name: spec.name.clone(),
+        replicas: spec.replicas,
+        pool: spec.pool.clone(),
+        tags: spec.tags.clone(),
+        transport: spec.transport.clone(),
+        spread: spec.anti_affinity.clone(),
+        together: spec.affinity.clone(),
+        scrub_days: spec.scrub_days,
     }
+    .into();
+    class.spec.sector_size = spec.sector_size;
+    (class.volumes, class.revision) = (row.volumes, row.revision);
+    class
 }
 
 /// The fingerprint of a disk as its node reports it. For an unused disk, it also covers the contents.

@@ -13,6 +13,15 @@ use stor_replication::volume_row::SyncState;
 use crate::observed::{LOST_AFTER, Observations};
 use crate::recovery;
 
+/// Like [`volume`], with the volume's format.
+pub fn volume_details(row: &row::Volume, observed: &Observations) -> stor_api::objects::VolumeDetails {
+    stor_api::objects::VolumeDetails::new(
+        volume(row, observed),
+        row.format.sector_bytes(),
+        row.format.wrapped_key.clone(),
+    )
+}
+
 /// Builds the API object for a volume, including its replicas, attachments and scrub.
 pub fn volume(row: &row::Volume, observed: &Observations) -> Volume {
     let replicas = replicas(row, observed);

@@ -76,7 +76,12 @@ fn status(id: Uuid, state: BackupJobState, summary: &Summary) -> BackupJobStatus
 
 /// Makes one pass. A deposed leader repeats each command, which must be rejected.
 async fn pass(c: &mut Catalogue, dispatcher: &mut Dispatcher, observed: &Observations) {
-    for action in dispatcher.decide(&mut c.conn, observed, Instant::now()).await.unwrap().0 {
+    for action in dispatcher
+        .decide(&mut c.conn, observed, Instant::now())
+        .await
+        .unwrap()
+        .0
+    {
         c.run(action.clone()).await.unwrap();
         c.run(action).await.unwrap_err();
     }
@@ -237,11 +242,22 @@ async fn upload_is_discarded_unless_the_remote_was_only_unavailable() {
             c.run(Action::CancelBackupJob { id: JOB }).await.unwrap();
         } else {
             let failed = status(JOB, BackupJobState::Failed, &Summary::default());
-            pass(&mut c, dispatcher, &both(&[BackupJobStatus { is_temporary, ..failed }])).await;
+            pass(
+                &mut c,
+                dispatcher,
+                &both(&[BackupJobStatus {
+                    is_temporary,
+                    ..failed
+                }]),
+            )
+            .await;
         }
         let queued = backup::ready_jobs(&mut c.conn, "", 9).await.unwrap();
         let is_cleanup = |job: &&Job| matches!(&job.task, Task::Delete(deletion) if deletion.only_unfinished);
-        assert_eq!(queued.iter().filter(is_cleanup).count(), usize::from(!is_temporary));
+        assert_eq!(
+            queued.iter().filter(is_cleanup).count(),
+            usize::from(!is_temporary)
+        );
     }
 }
 
@@ -261,9 +277,12 @@ async fn restore_fails_if_a_downloaded_replica_stays_unusable() {
     };
     let now = Instant::now();
     let report = Arc::new(NodeReport::new(status, now, String::new()));
-    let observed = Observations::new([("s1".to_owned(), report)].into(), now).with_leader_uptime(Duration::ZERO);
+    let observed =
+        Observations::new([("s1".to_owned(), report)].into(), now).with_leader_uptime(Duration::ZERO);
     for (minutes, commands) in [(0, 0), (9, 0), (10, 1)] {
-        let decided = dispatcher.decide(&mut c.conn, &observed, now + Duration::from_mins(minutes)).await;
+        let decided = dispatcher
+            .decide(&mut c.conn, &observed, now + Duration::from_mins(minutes))
+            .await;
         assert_eq!(decided.unwrap().0.len(), commands);
     }
 }

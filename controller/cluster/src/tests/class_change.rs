@@ -13,6 +13,7 @@ pub(super) fn class(replicas: u8, tag: &str) -> StoredClassSpec {
         anti_affinity: None,
         affinity: None,
         scrub_days: None,
+        sector_size: None,
     }
 }
 

@@ -52,5 +52,6 @@ pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_ca
         limits: RateLimits::default(),
         pinned_class: None,
         min_in_sync_policy: stor_catalogue::row::MinInSyncPolicy::default(),
+        format: VolumeFormat::default(),
     }
 }

@@ -34,6 +34,13 @@ pub(super) const ACTIONS: &[Action] = &[
             optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
             optional("tags", "Pool tags", List, "--tag", "nvme"),
             optional("spread", "Spread over node property", Text, "--spread", "zone"),
+            optional(
+                "sector_size",
+                "Sector size in bytes",
+                Number,
+                "--sector-size",
+                "512, or 4096 by default",
+            ),
             optional("tenant", "Tenant", NameFrom("/tenants"), "--tenant", "none"),
         ],
         page: "/ui/volumes",

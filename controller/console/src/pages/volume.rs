@@ -4,7 +4,8 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{
-    Attachment, AttachmentRole, IoReport, Replica, Snapshot, SnapshotCopyState, Volume, VolumeState,
+    Attachment, AttachmentRole, IoReport, Replica, Snapshot, SnapshotCopyState, Volume, VolumeDetails,
+    VolumeState,
 };
 use stor_api::size;
 
@@ -21,7 +22,7 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let encoded = encode(name);
-    let volume: Volume = session.api.get(&format!("/volumes/{encoded}")).await?;
+    let volume: VolumeDetails = session.api.get(&format!("/volumes/{encoded}")).await?;
     let snapshots: Vec<Snapshot> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
     let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
@@ -95,7 +96,7 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
     }
 }
 
-fn details(volume: &Volume) -> Markup {
+fn details(volume: &VolumeDetails) -> Markup {
     let limits = &volume.limits;
     let bandwidth = limits
         .bytes_per_second
@@ -105,6 +106,7 @@ fn details(volume: &Volume) -> Markup {
             "Size",
             html! { (bytes(volume.size_bytes)) @if let Some(target) = volume.growing_to_bytes { ", growing to " (bytes(target)) } },
         ),
+        ("Sector size", html! { (volume.sector_size) " bytes" }),
         ("Class", optional(volume.class.as_ref())),
         ("Tenant", optional(volume.tenant.as_ref())),
         ("Minimum in sync", widgets::number(volume.min_in_sync)),

@@ -233,6 +233,18 @@ async fn build_attach(
         .await?
         .filter(|node| view.may_see(node.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(Kind::Node, &spec.node))?;
+    let report = view.observations.last(&node.name);
+    if !row.format.is_default()
+        && report.is_some_and(|report| !report.features.contains(stor_proto::Features::VOLUME_FORMATS))
+    {
+        let title = format!(
+            "the satellite of node {} is too old for volume {}",
+            node.name, row.name
+        );
+        return Err(Failure::conflict("state", title)
+            .because("The volume is encrypted or has 512-byte sectors.")
+            .remedy("upgrade the satellite"));
+    }
     let is_secondary = row
         .attachment
         .as_ref()

@@ -3,14 +3,15 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Class, ClassChange, ClassSpec, Page};
+use stor_api::objects::{ClassChange, ClassDetails, ClassRequest, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::StoredClassSpec;
-use stor_catalogue::feature_version::PLACEMENT_CONTROLS;
+use stor_catalogue::feature_version::{PLACEMENT_CONTROLS, VOLUME_FORMATS};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Rejected, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_create::check_replicas;
+use stor_cluster::operations::volume_format::check_sector_size;
 use stor_cluster::placement::DEFAULT_REPLICAS;
 use stor_cluster::status;
 
@@ -24,7 +25,7 @@ const MAX_CHANGE_ATTEMPTS: u32 = 8;
 
 /// List classes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
-    responses((status = 200, body = Page<Class>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<ClassDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -34,13 +35,13 @@ pub(super) async fn list(
     Ok(page(
         rows.iter().map(status::class).collect(),
         &list,
-        |class: &Class| class.spec.name.clone(),
+        |class: &ClassDetails| class.spec.name.clone(),
     ))
 }
 
 /// Get a class.
 #[utoipa::path(get, path = "/api/v1/classes/{class}", operation_id = "classes_get", tag = "classes", params(("class" = String, Path)),
-    responses((status = 200, body = Class), (status = "default", body = Problem)))]
+    responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -58,23 +59,26 @@ async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerRes
 }
 
 /// Create a class.
-#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassSpec,
-    responses((status = 201, body = Class), (status = 200, body = Class, description = "The class already exists"),
+#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassRequest,
+    responses((status = 201, body = ClassDetails), (status = 200, body = ClassDetails, description = "The class already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<ClassSpec>,
+    Body(spec): Body<ClassRequest>,
 ) -> HandlerResult {
     let name = spec.name.clone();
-    let action = Action::CreateClass(validate(spec)?);
+    let spec = validate(spec)?;
+    let version = spec.sector_size.map_or(0, |_| VOLUME_FORMATS);
+    let action = Action::CreateClass(spec);
+    check_supported(&ctx, version, &action).await?;
     change(&ctx, options, action, format!("create class {name}"), |outcome| {
         show_class(&ctx, &name, created(&outcome))
     })
     .await
 }
 
-fn validate(spec: ClassSpec) -> Result<StoredClassSpec, Failure> {
+fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
     name::check(name::Kind::Class, &spec.name).map_err(Failure::invalid)?;
     if let Some(pool) = &spec.pool {
         name::check(name::Kind::Pool, pool).map_err(Failure::invalid)?;
@@ -102,6 +106,7 @@ fn validate(spec: ClassSpec) -> Result<StoredClassSpec, Failure> {
         anti_affinity: spec.spread,
         affinity: spec.together,
         scrub_days: spec.scrub_days,
+        sector_size: check_sector_size(spec.sector_size)?,
     })
 }
 
@@ -110,7 +115,7 @@ fn validate(spec: ClassSpec) -> Result<StoredClassSpec, Failure> {
 /// Existing volumes keep their replica count and placement rules until the class is applied to them again. The
 /// scrub interval applies to them immediately, and the transport when they are next attached.
 #[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
-    request_body = ClassChange, responses((status = 200, body = Class), (status = "default", body = Problem)))]
+    request_body = ClassChange, responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -122,14 +127,17 @@ pub(super) async fn set(
     loop {
         let row = load::class(ctx.read_view().await?.rows(), &name).await?;
         let row = row.ok_or_else(|| Failure::not_found(Kind::Class, &name))?;
-        let spec = validate(update.apply_to(status::class(&row).spec))?;
+        let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
+        changed.sector_size = update.sector_size.or(row.spec.sector_size);
+        let spec = validate(changed)?;
+        let version = spec.sector_size.map_or(PLACEMENT_CONTROLS, |_| VOLUME_FORMATS);
         let changes = spec.changes_from(&row.spec);
         // The command replaces all settings, so it must not overwrite a concurrent change.
         let action = Action::ChangeClass {
             spec,
             expect: expect.or(Some(row.revision)),
         };
-        check_supported(&ctx, PLACEMENT_CONTROLS, &action).await?;
+        check_supported(&ctx, version, &action).await?;
         let reply = if options.dry_run {
             ctx.read_view().await?.check(&action).await?
         } else {

@@ -35,6 +35,7 @@ mod tenants;
 mod tokens;
 mod volume_backups;
 mod volume_delete;
+mod volume_rekey;
 mod volume_update;
 mod volumes;
 
@@ -88,6 +89,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         ))
         .routes(routes!(volume_update::cancel_resize))
         .routes(routes!(volume_update::set_replica_count))
+        .routes(routes!(volume_rekey::rekey))
         .routes(routes!(scrubs::start, scrubs::cancel))
         .routes(routes!(scrubs::acknowledge))
         .routes(routes!(volume_delete::retire))

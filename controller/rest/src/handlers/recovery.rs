@@ -8,7 +8,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
-use stor_api::objects::{CatalogueInfo, Volume, VolumeAdoption};
+use stor_api::objects::{AdoptionRequest, CatalogueInfo, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
@@ -76,15 +76,16 @@ pub(super) async fn has_no_data(view: &mut ReadView, row: &row::Volume) -> Resul
 
 /// Adopt a volume: update the catalogue to match the state that the volume's replicas report.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/adopt", operation_id = "volumes_adopt", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = VolumeAdoption,
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    params(("volume" = String, Path), MutationOptions), request_body = AdoptionRequest,
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn adopt(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<VolumeAdoption>,
+    Body(spec): Body<AdoptionRequest>,
 ) -> HandlerResult {
     let force = spec.force || options.force;
+    let format = stor_cluster::operations::volume_format::check(spec.sector_size, spec.wrapped_key.clone())?;
     let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
     loop {
         let mut view = ctx.read_view().await?;
@@ -116,6 +117,12 @@ pub(super) async fn adopt(
         }
         let mut adopting = planned.map_err(|error| adoption_failure(&name, row.as_ref(), &error))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
+        adopting.adoption.format = format;
+        if !adopting.adoption.format.is_default() {
+            let action = Action::AdoptVolume(adopting.adoption.clone());
+            crate::response::check_supported(&ctx, stor_catalogue::feature_version::VOLUME_FORMATS, &action)
+                .await?;
+        }
         return apply_adoption(&ctx, &name, adopting, force, options.dry_run).await;
     }
 }
@@ -155,7 +162,7 @@ async fn adopt_rolled_back(
     Ok(object(
         StatusCode::OK,
         row.row.revision,
-        &status::volume(&row, &view.observations),
+        &status::volume_details(&row, &view.observations),
     ))
 }
 
@@ -269,6 +276,6 @@ async fn apply_adoption(
     Ok(object(
         StatusCode::OK,
         row.row.revision,
-        &status::volume(&row, &view.observations),
+        &status::volume_details(&row, &view.observations),
     ))
 }

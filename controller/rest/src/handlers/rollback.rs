@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::Volume;
+use stor_api::objects::VolumeDetails;
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::command::RollBack;
@@ -28,7 +28,7 @@ use crate::response::{HandlerResult, change};
 /// snapshots are kept.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = Volume, description = "The rollback has finished when the volume leaves the state creating"),
+    responses((status = 202, body = VolumeDetails, description = "The rollback has finished when the volume leaves the state creating"),
         (status = "default", body = Problem)))]
 pub(super) async fn begin(
     Extension(ctx): Extension<Context>,
@@ -63,7 +63,7 @@ pub(super) async fn begin(
 /// cancelled.
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback_undo",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn undo(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,

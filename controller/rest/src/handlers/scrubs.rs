@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ScrubSpec, Volume};
+use stor_api::objects::{ScrubSpec, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_cluster::cluster::Context;
@@ -22,7 +22,7 @@ const ALLOWED_RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 /// options.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
-    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
+    responses((status = 202, body = VolumeDetails, description = "Poll the volume until its scrub is no longer running"),
         (status = "default", body = Problem)))]
 pub(super) async fn start(
     Extension(ctx): Extension<Context>,
@@ -67,7 +67,7 @@ pub(super) async fn start(
 /// Cancel the scrub in progress. Repairs that it has already made are kept.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub_cancel", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn cancel(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -88,7 +88,7 @@ pub(super) async fn cancel(
 /// Acknowledge the scrub findings of a volume. This clears their health check.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/acknowledge", operation_id = "volumes_scrub_acknowledge",
     tag = "volumes", params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn acknowledge(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

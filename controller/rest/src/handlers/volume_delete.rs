@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use stor_api::objects::{Deletion, Page, Tombstone, Volume};
+use stor_api::objects::{Deletion, Page, Tombstone, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::command::{ForcedDelete, Purpose};
@@ -32,7 +32,7 @@ const MAX_ATTEMPTS: u32 = 8;
 /// With `force`, the volume is deleted immediately, without waiting for its nodes. It may then also be
 /// attached on an offline node, whose engine is fenced.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), MutationOptions),
-    responses((status = 202, body = Volume, description = "The deletion has finished when the volume is no longer found"),
+    responses((status = 202, body = VolumeDetails, description = "The deletion has finished when the volume is no longer found"),
         (status = 200, body = Deletion, description = "Deleted with force"), (status = 204, description = "Deleted"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(

@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ReplicaCountChange, Volume, VolumeChange};
+use stor_api::objects::{ReplicaCountChange, VolumeChange, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_cluster::cluster::Context;
@@ -19,7 +19,7 @@ use crate::response::{self, HandlerResult};
 /// class change, replicas that the new class does not allow are replaced.
 #[utoipa::path(patch, path = "/api/v1/volumes/{volume}", operation_id = "volumes_change", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = VolumeChange,
-    responses((status = 202, body = Volume, description = "The change has finished when the volume matches the request"),
+    responses((status = 202, body = VolumeDetails, description = "The change has finished when the volume matches the request"),
         (status = "default", body = Problem)))]
 pub(super) async fn change(
     Extension(ctx): Extension<Context>,
@@ -35,7 +35,7 @@ pub(super) async fn change(
 /// Cancel a pending resize: the volume keeps its size. Does nothing if no resize is pending.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/resize", operation_id = "volumes_resize_cancel", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn cancel_resize(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -61,7 +61,7 @@ pub(super) async fn cancel_resize(
 /// The least useful replicas are removed first.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/replica-count", operation_id = "volumes_replica_count", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ReplicaCountChange,
-    responses((status = 202, body = Volume, description = "The change has finished when the new replicas are in sync and the surplus ones are gone"),
+    responses((status = 202, body = VolumeDetails, description = "The change has finished when the new replicas are in sync and the surplus ones are gone"),
         (status = "default", body = Problem)))]
 pub(super) async fn set_replica_count(
     Extension(ctx): Extension<Context>,

@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{Page, Replica, Volume, VolumeSpec};
+use stor_api::objects::{Page, Replica, VolumeDetails, VolumeRequest};
 use stor_api::problem::Problem;
 use stor_catalogue::Outcome;
 use stor_catalogue::load::{self, VolumeFilter};
@@ -17,13 +17,13 @@ use crate::response::{HandlerResult, created, object, page, paginate, plan};
 /// List volumes, sorted by name. With `node`, lists only volumes with a replica or an attachment on that
 /// node.
 #[utoipa::path(get, path = "/api/v1/volumes", operation_id = "volumes_list", tag = "volumes", params(ListParams),
-    responses((status = 200, body = Page<Volume>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<VolumeDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let name = |volume: &Volume| volume.name.clone();
+    let name = |volume: &VolumeDetails| volume.name.clone();
     let tenant = ctx.tenant().map(str::to_owned).or_else(|| list.tenant.clone());
     if list.node.is_some() || tenant.is_some() {
         let which = match (&list.node, &tenant) {
@@ -35,7 +35,7 @@ pub(super) async fn list(
         rows.retain(|row| tenant.is_none() || row.spec.tenant == tenant);
         return Ok(paginate(
             rows.iter()
-                .map(|row| status::volume(row, &view.observations))
+                .map(|row| status::volume_details(row, &view.observations))
                 .collect(),
             &list,
             name,
@@ -48,7 +48,7 @@ pub(super) async fn list(
     let rows = load::volumes_matching(view.rows(), which).await?;
     Ok(page(
         rows.iter()
-            .map(|row| status::volume(row, &view.observations))
+            .map(|row| status::volume_details(row, &view.observations))
             .collect(),
         &list,
         name,
@@ -57,7 +57,7 @@ pub(super) async fn list(
 
 /// Get a volume with its replicas and attachments.
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}", operation_id = "volumes_get", tag = "volumes", params(("volume" = String, Path)),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -72,7 +72,7 @@ pub(super) async fn show_volume(ctx: &Context, name: &str, status: StatusCode) -
     Ok(object(
         status,
         row.row.revision,
-        &status::volume(&row, &view.observations),
+        &status::volume_details(&row, &view.observations),
     ))
 }
 
@@ -138,13 +138,13 @@ pub(super) async fn replicas(
 }
 
 /// Create a volume.
-#[utoipa::path(post, path = "/api/v1/volumes", operation_id = "volumes_create", tag = "volumes", params(MutationOptions), request_body = VolumeSpec,
-    responses((status = 201, body = Volume), (status = 200, body = Volume, description = "The volume already exists"),
+#[utoipa::path(post, path = "/api/v1/volumes", operation_id = "volumes_create", tag = "volumes", params(MutationOptions), request_body = VolumeRequest,
+    responses((status = 201, body = VolumeDetails), (status = 200, body = VolumeDetails, description = "The volume already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<VolumeSpec>,
+    Body(spec): Body<VolumeRequest>,
 ) -> HandlerResult {
     let name = spec.name.clone();
     let result = volume_create::create(&ctx, spec, options.into()).await?;

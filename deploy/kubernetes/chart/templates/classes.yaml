@@ -14,7 +14,13 @@ reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}
 volumeBindingMode: {{ .volumeBindingMode | default "Immediate" }}
 parameters:
   csi.storage.k8s.io/fstype: {{ .fsType | default "ext4" }}
-  {{- range $key, $value := .parameters }}
+  {{- /* Parameters are immutable, so a class that exists without a sector size stays without one. */}}
+  {{- $existing := lookup "storage.k8s.io/v1" "StorageClass" "" .name }}
+  {{- $parameters := .parameters | default dict }}
+  {{- if and $existing (not (hasKey ($existing.parameters | default dict) "sectorSize")) }}
+  {{- $parameters = omit $parameters "sectorSize" }}
+  {{- end }}
+  {{- range $key, $value := $parameters }}
   {{ $key }}: {{ $value | quote }}
   {{- end }}
 {{- with .mountOptions }}

@@ -188,7 +188,7 @@ impl Client {
         self.exchange(Method::DELETE, &dry_run(&job_path(id)), None).await
     }
 
-    async fn exchange<T: DeserializeOwned>(
+    pub(super) async fn exchange<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -210,7 +210,7 @@ fn job_path(id: &str) -> String {
     format!("{JOBS}/{}", segment(id))
 }
 
-fn dry_run(path: &str) -> String {
+pub(super) fn dry_run(path: &str) -> String {
     let separator = if path.contains('?') { '&' } else { '?' };
     format!("{path}{separator}dry_run=true")
 }

@@ -6,11 +6,11 @@ use serde::de::DeserializeOwned;
 
 use super::mutation::{Request, body, segment};
 use super::{Client, Error};
-use crate::objects::{Class, ClassChange, NodeDetails, Plan, ReplicaCountChange, Volume};
+use crate::objects::{ClassChange, ClassDetails, NodeDetails, Plan, ReplicaCountChange, Volume};
 
 impl Client {
     /// Changes the given settings of a class.
-    pub async fn change_class(&self, name: &str, change: &ClassChange) -> Result<Class, Error> {
+    pub async fn change_class(&self, name: &str, change: &ClassChange) -> Result<ClassDetails, Error> {
         self.send_request(class_request(name, change), "").await
     }
 

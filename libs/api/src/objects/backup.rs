@@ -54,6 +54,12 @@ pub struct Backup {
     pub read_bytes: u64,
     /// Bytes that were uploaded for this backup.
     pub uploaded_bytes: u64,
+    /// Logical sector size of the volume in bytes.
+    #[serde(default)]
+    pub sector_size: u32,
+    /// For an encrypted volume: its wrapped key at the time of the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
     /// Class of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,

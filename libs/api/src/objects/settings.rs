@@ -36,6 +36,9 @@ pub struct ClassChange {
     )]
     #[schema(value_type = Option<u16>)]
     pub scrub_days: Option<Option<u16>>,
+    /// Logical sector size of new volumes in bytes, 512 or 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
 }
 
 /// Wraps a field that is present in `Some`, which distinguishes null from an absent field.

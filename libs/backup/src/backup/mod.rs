@@ -213,7 +213,9 @@ async fn conclude(volume: &Volume, description: &Description, has_garbage: bool)
     }
     let tidy = async {
         let backups = [(backup.clone(), description.snapshot_id)];
-        let has_expired = listed.iter().any(|(name, is_expired)| *is_expired && name.role != Role::Complete);
+        let has_expired = listed
+            .iter()
+            .any(|(name, is_expired)| *is_expired && name.role != Role::Complete);
         if delete_manifests(volume, &listed, &backups, Some(name)).await? || has_garbage || has_expired {
             collect(volume).await?;
         }

@@ -199,6 +199,7 @@ fn rebalance_respects_every_placement_rule() {
             anti_affinity: None,
             affinity: None,
             scrub_days: None,
+            sector_size: None,
         };
         for volume in &mut cluster.volumes {
             volume.spec.class = Some("gold".into());

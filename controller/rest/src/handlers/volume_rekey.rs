@@ -1,0 +1,40 @@
+//! Handler for changing the key of an encrypted volume.
+
+use axum::Extension;
+use axum::http::StatusCode;
+use stor_api::objects::{Rekey, VolumeDetails};
+use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::feature_version::VOLUME_FORMATS;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::volume_format::check_wrapped_key;
+
+use super::volumes::show_volume;
+use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::response::{HandlerResult, change, check_supported};
+
+/// Replace the wrapped key of an encrypted volume. The client unwraps the data key and wraps it again; no data is
+/// rewritten.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/rekey", operation_id = "volumes_rekey", tag = "volumes",
+    params(("volume" = String, Path), MutationOptions), request_body = Rekey,
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+pub(super) async fn rekey(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    Body(request): Body<Rekey>,
+) -> HandlerResult {
+    check_wrapped_key(&request.old_wrapped_key)?;
+    check_wrapped_key(&request.new_wrapped_key)?;
+    let action = Action::RekeyVolume {
+        name: name.clone(),
+        old: request.old_wrapped_key,
+        new: request.new_wrapped_key,
+    };
+    check_supported(&ctx, VOLUME_FORMATS, &action).await?;
+    let step = format!("replace the wrapped key of volume {name}");
+    change(&ctx, options, action, step, |_| {
+        show_volume(&ctx, &name, StatusCode::OK)
+    })
+    .await
+}

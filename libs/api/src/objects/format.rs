@@ -1,0 +1,262 @@
+//! The format of a volume: its sector size and its encryption. The types here extend released ones, whose fields
+//! cannot grow.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{ClassSpec, Volume, VolumeAdoption, VolumeSpec};
+
+/// The sector size of a volume that requests none.
+pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
+
+fn default_sector_size() -> u32 {
+    DEFAULT_SECTOR_SIZE
+}
+
+/// Request to create a volume. Repeating the request with the same values returns the same volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = VolumeSpec)]
+#[non_exhaustive]
+pub struct VolumeRequest {
+    /// Volume name.
+    pub name: String,
+    /// Size in bytes, rounded up to a multiple of 4096.
+    pub size_bytes: u64,
+    /// Class that provides defaults for absent fields.
+    #[serde(default)]
+    pub class: Option<String>,
+    /// Number of replicas.
+    #[serde(default)]
+    pub replicas: Option<u8>,
+    /// Pool in which replicas are placed.
+    #[serde(default)]
+    pub pool: Option<String>,
+    /// Tags that a pool must have.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// Anti-affinity: a node property whose value must differ for every replica.
+    #[serde(default)]
+    pub spread: Option<String>,
+    /// Affinity: a node property whose value must be the same for all replicas.
+    #[serde(default)]
+    pub together: Option<String>,
+    /// Preferred topology: properties of the nodes that will use the volume. With `together`, the replicas
+    /// are placed in this topology if all of them fit. Applies only at creation and is not stored with the
+    /// volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub near: BTreeMap<String, String>,
+    /// Minimum number of in-sync replicas. Default: 1, or 2 with 3 or more replicas.
+    #[serde(default)]
+    pub min_in_sync: Option<u8>,
+    /// The tenant that owns the volume. Default: the tenant of the caller's token, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Logical sector size in bytes, 512 or 4096. Default: the value of the class, or else 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// Encrypts the volume: its data key, wrapped by the client. A repeated request keeps the first one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+}
+
+impl From<VolumeSpec> for VolumeRequest {
+    fn from(spec: VolumeSpec) -> Self {
+        Self {
+            name: spec.name,
+            size_bytes: spec.size_bytes,
+            class: spec.class,
+            replicas: spec.replicas,
+            pool: spec.pool,
+            tags: spec.tags,
+            spread: spec.spread,
+            together: spec.together,
+            near: spec.near,
+            min_in_sync: spec.min_in_sync,
+            tenant: spec.tenant,
+            sector_size: None,
+            wrapped_key: None,
+        }
+    }
+}
+
+/// A volume.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Volume)]
+#[non_exhaustive]
+pub struct VolumeDetails {
+    /// The fields that every release reports.
+    #[serde(flatten)]
+    #[schema(inline)]
+    pub volume: Volume,
+    /// Logical sector size in bytes.
+    #[serde(default = "default_sector_size")]
+    pub sector_size: u32,
+    /// Whether the volume is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// The data key, wrapped with a key that the cluster does not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+}
+
+impl VolumeDetails {
+    /// Adds the format to a volume.
+    pub fn new(volume: Volume, sector_size: u32, wrapped_key: Option<String>) -> Self {
+        Self {
+            volume,
+            sector_size,
+            encrypted: wrapped_key.is_some(),
+            wrapped_key,
+        }
+    }
+}
+
+impl Deref for VolumeDetails {
+    type Target = Volume;
+
+    fn deref(&self) -> &Volume {
+        &self.volume
+    }
+}
+
+/// Request to replace the wrapped key of an encrypted volume. Both values must wrap the same data key, which the
+/// cluster cannot check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Rekey {
+    /// The volume's current wrapped key.
+    pub old_wrapped_key: String,
+    /// The new wrapped key.
+    pub new_wrapped_key: String,
+}
+
+impl Rekey {
+    /// A request to replace `old_wrapped_key`.
+    pub fn new(old_wrapped_key: impl Into<String>, new_wrapped_key: impl Into<String>) -> Self {
+        Self {
+            old_wrapped_key: old_wrapped_key.into(),
+            new_wrapped_key: new_wrapped_key.into(),
+        }
+    }
+}
+
+/// Request to adopt a volume from its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = VolumeAdoption)]
+#[non_exhaustive]
+pub struct AdoptionRequest {
+    /// ID of a volume that is not in the catalogue. The volume gets the name in the request path. If absent,
+    /// the existing volume with that name is adopted.
+    #[serde(default)]
+    pub id: Option<String>,
+    /// Adopt even if some replicas that may hold newer data have not been reported.
+    #[serde(default)]
+    pub force: bool,
+    /// Tenant for a volume that is not in the catalogue. Default: no tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Sector size of a volume that is not in the catalogue. Replicas do not record it. Default: 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// Wrapped key of an encrypted volume that is not in the catalogue. Replicas do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+}
+
+impl From<VolumeAdoption> for AdoptionRequest {
+    fn from(spec: VolumeAdoption) -> Self {
+        Self {
+            id: spec.id,
+            force: spec.force,
+            tenant: spec.tenant,
+            sector_size: None,
+            wrapped_key: None,
+        }
+    }
+}
+
+/// Request to create a class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = ClassSpec)]
+#[non_exhaustive]
+pub struct ClassRequest {
+    /// Class name.
+    pub name: String,
+    /// Number of replicas. 0 selects the default (2).
+    #[serde(default)]
+    pub replicas: u8,
+    /// Pool in which replicas are placed. Default: any pool.
+    #[serde(default)]
+    pub pool: Option<String>,
+    /// Tags that a pool must have. All are required.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// Transport for attachments. Default: chosen by probing the node.
+    #[serde(default)]
+    pub transport: Option<String>,
+    /// Anti-affinity: a node property whose value must differ for every replica.
+    #[serde(default)]
+    pub spread: Option<String>,
+    /// Affinity: a node property whose value must be the same for all replicas.
+    #[serde(default)]
+    pub together: Option<String>,
+    /// Days between scheduled scrubs of the class's volumes. 0 disables scheduled scrubs. Default: the
+    /// cluster's setting.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub scrub_days: Option<u16>,
+    /// Logical sector size of new volumes in bytes, 512 or 4096. Default: 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+}
+
+impl From<ClassSpec> for ClassRequest {
+    fn from(spec: ClassSpec) -> Self {
+        Self {
+            name: spec.name,
+            replicas: spec.replicas,
+            pool: spec.pool,
+            tags: spec.tags,
+            transport: spec.transport,
+            spread: spec.spread,
+            together: spec.together,
+            scrub_days: spec.scrub_days,
+            sector_size: None,
+        }
+    }
+}
+
+impl From<ClassRequest> for ClassSpec {
+    fn from(spec: ClassRequest) -> Self {
+        Self {
+            name: spec.name,
+            replicas: spec.replicas,
+            pool: spec.pool,
+            tags: spec.tags,
+            transport: spec.transport,
+            spread: spec.spread,
+            together: spec.together,
+            scrub_days: spec.scrub_days,
+        }
+    }
+}
+
+/// A volume class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Class)]
+#[non_exhaustive]
+pub struct ClassDetails {
+    /// The specification of the class.
+    #[serde(flatten)]
+    pub spec: ClassRequest,
+    /// Number of volumes created from the class.
+    pub volumes: u64,
+    /// Catalogue revision of its last change.
+    pub revision: u64,
+}
