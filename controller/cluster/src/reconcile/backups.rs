@@ -62,7 +62,11 @@ impl Dispatcher {
             return Ok(Vec::new());
         }
         let mut view = cluster.local_read_view().await?;
-        let observed = view.observations.clone();
+        // A node that has not reported to a new leader yet has been silent only since the election.
+        let observed = view
+            .observations
+            .clone()
+            .with_leader_uptime(cluster.time_as_leader());
         let conn = view.rows();
         let (mut actions, catalogue_job) = self.decide(conn, &observed, Instant::now()).await?;
         if let Some(upload) = &mut self.upload {

@@ -214,6 +214,30 @@ impl Requirement {
         }
     }
 
+    /// Returns the caller if its role meets the requirement.
+    pub(crate) fn check(self, caller: Authorized) -> Result<Authorized, Failure> {
+        if self.is_met(caller.role) {
+            return Ok(caller);
+        }
+        let Authorized { name, role, .. } = caller;
+        let min_role = self.min_role;
+        Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            "forbidden",
+            format!(
+                "permission denied: {name} has the role {}, but this operation requires the role {}",
+                role.word(),
+                min_role.word()
+            ),
+        )
+        .remedy(format!(
+            "use a token with a sufficient role; an administrator can create one with `storctl token create \
+         NAME --role {}`",
+            min_role.word()
+        ))
+        .denied_to(name))
+    }
+
     fn is_met(self, role: Role) -> bool {
         if role == Role::Tenant {
             self.allows_tenants
@@ -278,25 +302,7 @@ pub(crate) async fn admit(
             (format!("token {}", found.name), role, found.tenant)
         }
     };
-    if requirement.is_met(role) {
-        return Ok(Authorized { name, role, tenant });
-    }
-    let min_role = requirement.min_role;
-    Err(Failure::new(
-        StatusCode::FORBIDDEN,
-        "forbidden",
-        format!(
-            "permission denied: {name} has the role {}, but this operation requires the role {}",
-            role.word(),
-            min_role.word()
-        ),
-    )
-    .remedy(format!(
-        "use a token with a sufficient role; an administrator can create one with `storctl token create \
-         NAME --role {}`",
-        min_role.word()
-    ))
-    .denied_to(name))
+    requirement.check(Authorized { name, role, tenant })
 }
 
 /// Lists the operations of an OpenAPI path with their HTTP methods.

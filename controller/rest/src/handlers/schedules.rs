@@ -16,8 +16,7 @@ use stor_cluster::schedule::{Cron, MAX_NAME};
 use stor_cluster::status;
 use uuid::Uuid;
 
-use crate::auth::authenticate::Caller;
-use crate::auth::authorize::{self, Requirement};
+use crate::auth::authorize::{Authorized, Requirement};
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, check_supported, created, no_content, object, page};
@@ -106,7 +105,7 @@ async fn show_schedule(ctx: &Context, name: &str, status: StatusCode) -> Handler
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Authorized>,
     Params(options): Params<MutationOptions>,
     Body(request): Body<ScheduleSpec>,
 ) -> HandlerResult {
@@ -120,7 +119,7 @@ pub(super) async fn create(
         remote: request.remote.clone(),
     };
     if request.catalogue {
-        authorize::admit(ctx.cluster(), Some(&caller), Requirement::role(Role::Admin)).await?;
+        Requirement::role(Role::Admin).check(caller)?;
     }
     let version = if spec.remote.is_some() { BACKUPS } else { SCHEDULES };
     let volumes = count_volumes(&mut ctx.read_view().await?, name, &spec.target).await?;

@@ -29,6 +29,8 @@ impl BackupSpec {
 
 /// A complete backup, as its remote describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+// The schema `Backup` is the catalogue's backup file.
+#[schema(as = VolumeBackup)]
 #[non_exhaustive]
 pub struct Backup {
     /// Remote name.
