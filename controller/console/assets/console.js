@@ -162,7 +162,7 @@ document.addEventListener("click", ({ target }) => {
 
 document.addEventListener("input", ({ target }) => {
   const form = target instanceof HTMLElement && target.id !== "confirm" ? target.closest("form") : null;
-  if (!form) return;
+  if (!form || form.hasAttribute("data-static")) return;
   clearTimeout(typingTimer);
   typingTimer = setTimeout(() => void applyInput(form), TYPING_DELAY_MS);
 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/backups", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
 const forms = new Map();
 
@@ -31,6 +31,21 @@ async function visit(page, stage, paths) {
       forms.set(new URL(link).pathname.split("/").pop(), link);
     }
   }
+}
+
+/** Backs the volume `scratch` up to a directory, and restores it. */
+async function backUp(page) {
+  await page.goto("/ui/backups");
+  const secrets = { Passphrase: "correct horse", Repeat: "correct horse" };
+  await act(page, "Add remote", { Name: "nas", URL: `file://${directory}/nas`, ...secrets });
+  await act(page, "Create schedule", { Name: "offsite", Cron: "0 3 1 1 *", Class: "gold", Remote: "nas", Newest: "3" });
+  await page.goto("/ui/volumes/scratch");
+  await act(page, "Back up", { Name: "monday", Remote: "nas" });
+  await sees(page, "tr", /backup\s*scratch@monday.*done/s);
+  await page.goto("/ui/backups/nas");
+  await act(page, "Grant", { Tenant: "kc1" });
+  await act(page, "Restore", { "Name of the new": "scratch-3" });
+  await sees(page, "tr", /as scratch-3.*done/s);
 }
 
 /** Fills the cluster through the console, and starts I/O. Returns the process that does it. */
@@ -75,6 +90,7 @@ async function populate(page) {
   await page.getByRole("link", { name: "scratch-2" }).click();
   await act(page, "Move");
   await sees(page, "tr", /replica.*(removed|leav)/i);
+  await backUp(page);
   shell("storctl snapshot create orders-db@nightly");
   const { nbd_uri: uri } = JSON.parse(shell("storctl volume attach orders-db --node k1 --transport socket -o json"));
   const options = "--name=load --ioengine=nbd --rw=randrw --rwmixread=70 --bs=16k --size=32m --time_based --runtime=600";
@@ -93,7 +109,7 @@ await withBrowser(async (open) => {
   try {
     await page.goto("/ui");
     await sees(page, ".card:has(h2:text('Busiest')) tr", "orders-db");
-    await visit(page, "full", [...LISTS, "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
+    await visit(page, "full", [...LISTS, "/backups/nas", "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
     for (const [id, link] of forms) {
       assert.equal((await page.goto(link)).status(), 200, link);
       await inspect(page, `action-${id}`);
@@ -104,7 +120,7 @@ await withBrowser(async (open) => {
     }
     assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
     await visit(page, "busy", [""]);
-    await visit(await logIn(await open({ viewport: WIDE }), tenantToken), "tenant", ["", "/volumes", "/nodes", "/volumes/kc1.logs"]);
+    await visit(await logIn(await open({ viewport: WIDE }), tenantToken), "tenant", ["", "/volumes", "/nodes", "/backups", "/backups/nas", "/volumes/kc1.logs"]);
     kill("s1");
     await page.goto("/ui/volumes/orders-db");
     await sees(page, "h1", "degraded");

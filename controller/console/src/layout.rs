@@ -9,11 +9,12 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 10] = [
+const NAVIGATION: [(&str, &str, &str); 11] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
     ("Classes", "/ui/classes", "classes_list"),
+    ("Backups", "/ui/backups", "remotes_list"),
     ("Schedules", "/ui/schedules", "schedules_list"),
     ("Tenants", "/ui/tenants", "tenants_list"),
     ("Tokens", "/ui/tokens", "tokens_list"),
@@ -47,7 +48,7 @@ pub(crate) fn live_page(frame: Option<&Frame<'_>>, title: &str, content: api::Re
     (status, document(frame, title, &content, true)).into_response()
 }
 
-/// A page that is not refreshed, because it has a form or a secret.
+/// A page that is not refreshed, because it has a form or a secret, or is costly to read.
 pub(crate) fn form_page(frame: Option<&Frame<'_>>, title: &str, content: &Markup) -> Html<String> {
     document(frame, title, content, false)
 }

@@ -53,6 +53,8 @@ pub fn add_to(api: Router) -> Router {
         .route("/ui/volumes/{name}", get(pages::volume::page))
         .route("/ui/classes", get(pages::settings::classes))
         .route("/ui/schedules", get(pages::settings::schedules))
+        .route("/ui/backups", get(pages::backups::overview))
+        .route("/ui/backups/{remote}", get(pages::backups::remote))
         .route("/ui/tenants", get(pages::settings::tenants))
         .route("/ui/tokens", get(pages::settings::tokens))
         .route("/ui/controllers", get(pages::settings::controllers))

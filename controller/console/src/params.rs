@@ -13,18 +13,24 @@ const MAX_FORM_BYTES: usize = 16 << 10;
 /// Time limit for receiving a form.
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Trimmed values by name. An empty value is the same as an absent one.
+/// Values by name. An empty value is the same as an absent one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Params(BTreeMap<String, String>);
 
 impl Params {
     pub(crate) fn parse(encoded: &[u8]) -> Self {
         let pairs =
-            form_urlencoded::parse(encoded).map(|(name, value)| (name.into_owned(), value.trim().to_owned()));
-        Self(pairs.filter(|(_, value)| !value.is_empty()).collect())
+            form_urlencoded::parse(encoded).map(|(name, value)| (name.into_owned(), value.into_owned()));
+        Self(pairs.filter(|(_, value)| !value.trim().is_empty()).collect())
     }
 
+    /// The trimmed value.
     pub(crate) fn get(&self, name: &str) -> &str {
+        self.exact(name).trim()
+    }
+
+    /// The value with its spaces, which count in a passphrase.
+    pub(crate) fn exact(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
 

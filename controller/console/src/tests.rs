@@ -211,3 +211,31 @@ async fn text_in_a_link_stays_text() {
         "{page}"
     );
 }
+
+#[tokio::test]
+async fn secrets_are_never_sent_back() {
+    let fixture = Fixture::new(&["remotes_create"], TLS);
+    let cookie = format!("stor_session_3370={}", fixture.token);
+    let (path, headers) = ("/ui/actions/remote-create", [("cookie", cookie.as_str())]);
+    let form = "name=r&url=s3://b&access_key_id=ZZ1&secret_access_key=ZZ2&session_token=ZZ3&passphrase=ZZ4";
+    let page = fixture.send(&format!("{path}?{form}"), &headers, None).await.body;
+    assert!(!page.contains("ZZ"), "{page}");
+    let (_, csrf) = page.split_once("name=\"csrf\" value=\"").unwrap();
+    let (csrf, _) = csrf.split_once('"').unwrap();
+    // A preview, a mistyped passphrase, and a request that the API rejects.
+    for (rest, status) in [
+        ("intent=preview", 200),
+        ("repeated=ZZ5", 400),
+        ("repeated=ZZ4", 404),
+    ] {
+        let reply = fixture
+            .send(path, &headers, Some(&format!("{form}&csrf={csrf}&{rest}")))
+            .await;
+        assert!(
+            reply.status == status && !reply.body.contains("ZZ"),
+            "{}",
+            reply.body
+        );
+        assert!(reply.body.contains(r#"placeholder="no encryption" required"#));
+    }
+}

@@ -18,10 +18,12 @@ pub(crate) fn word(state: &impl Serialize) -> String {
 /// The colour class of a state. An unknown state is a warning.
 pub(crate) fn tone(word: &str) -> &'static str {
     match word {
-        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" => "good",
+        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done" => {
+            "good"
+        }
         "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" => "bad",
         "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
-        | "running" => "neutral",
+        | "running" | "queued" => "neutral",
         _ => "warn",
     }
 }
@@ -131,6 +133,7 @@ pub(crate) fn object(path: &str) -> Markup {
             encode(name.split('@').next().unwrap_or_default())
         ),
         ["schedule", _] => "/ui/schedules".to_owned(),
+        ["remote" | "backup", ..] => "/ui/backups".to_owned(),
         ["controller", _] => "/ui/controllers".to_owned(),
         _ => return text(path),
     };

@@ -62,6 +62,10 @@ pub(super) async fn collect(archive: &mut Archive, client: &Client, deadline: In
         ("classes.json", json(client.classes())),
         ("tenants.json", json(client.tenants())),
         ("tokens.json", json(client.tokens())),
+        ("schedules.json", json(client.schedules())),
+        // The API never returns the credentials or the passphrase of a remote.
+        ("remotes.json", json(client.remotes())),
+        ("backup-jobs.json", json(client.backup_jobs(&all))),
         ("rebalance.json", json(client.rebalance())),
         ("events.json", json(client.events(0))),
         ("audit.json", json(client.audit())),

@@ -14,6 +14,8 @@ use crate::params::Params;
 pub(super) enum Kind {
     Text,
     Size,
+    /// Bytes per second.
+    Rate,
     Number,
     /// Comma-separated values.
     List,
@@ -24,6 +26,14 @@ pub(super) enum Kind {
     OneOf(&'static [&'static str]),
     /// The name of one of the objects that this API path lists.
     NameFrom(&'static str),
+    /// A password field. No page contains its value, and `storctl` takes it from a file.
+    Secret,
+    /// A password field that must equal the field of this name. It is not sent.
+    Repeat(&'static str),
+    /// Certificates, which `storctl` takes from a file.
+    Pem,
+    /// A parameter of the request's query instead of its body.
+    Query,
 }
 
 /// One input of a form.
@@ -163,7 +173,14 @@ pub(super) fn quote(word: &str) -> String {
 impl Field {
     fn parse(&self, text: &str) -> Result<Value, String> {
         Ok(match self.kind {
-            Kind::Text | Kind::OneOf(_) | Kind::NameFrom(_) => text.into(),
+            Kind::Text
+            | Kind::OneOf(_)
+            | Kind::NameFrom(_)
+            | Kind::Secret
+            | Kind::Repeat(_)
+            | Kind::Pem
+            | Kind::Query => text.into(),
+            Kind::Rate => size::parse_rate(text).map_err(|error| error.to_string())?.into(),
             Kind::Size => size::parse(text).map_err(|error| error.to_string())?.into(),
             Kind::Number => text
                 .parse::<u64>()
@@ -191,9 +208,13 @@ impl Action {
             .all(|field| !field.is_required || !params.get(field.name).is_empty())
     }
 
+    pub(super) fn has_secrets(&self) -> bool {
+        self.fields.iter().any(|field| matches!(field.kind, Kind::Secret))
+    }
+
     /// The method, path and body of the API request.
     pub(super) fn request(&self, params: &Params) -> api::Result<(Method, String, Option<Value>)> {
-        let mut object = Map::new();
+        let (mut object, mut query) = (Map::new(), Vec::new());
         for field in self.fields {
             let invalid = |reason: &str| {
                 api::problem(
@@ -208,18 +229,31 @@ impl Action {
                     ),
                 )
             };
-            match params.get(field.name) {
-                "" if field.is_required => return Err(invalid("a value is required")),
-                "" => {}
-                text => drop(object.insert(
+            let text = match field.kind {
+                Kind::Secret | Kind::Repeat(_) => params.exact(field.name),
+                _ => params.get(field.name),
+            };
+            match (text, field.kind) {
+                (_, Kind::Repeat(other)) if text != params.exact(other) => {
+                    return Err(invalid("the two entries differ"));
+                }
+                ("", _) if field.is_required => return Err(invalid("a value is required")),
+                ("", _) | (_, Kind::Repeat(_)) => {}
+                (_, Kind::Query) => query.push(format!("{}={}", field.name, encode(text))),
+                _ => drop(object.insert(
                     field.name.to_owned(),
                     field.parse(text).map_err(|reason| invalid(&reason))?,
                 )),
             }
         }
         let (method, path) = self.request.split_once(' ').unwrap_or_default();
-        let body = (!self.fields.is_empty()).then(|| (self.body)(object.into()));
-        Ok((method.parse().unwrap_or_default(), fill_path(path, params), body))
+        let mut path = fill_path(path, params);
+        if !query.is_empty() {
+            path.extend(["?", &query.join("&")]);
+        }
+        let has_body = self.fields.iter().any(|field| !matches!(field.kind, Kind::Query));
+        let body = has_body.then(|| (self.body)(object.into()));
+        Ok((method.parse().unwrap_or_default(), path, body))
     }
 
     /// The equivalent `storctl` command. A missing value is shown as its name in capitals.
@@ -233,6 +267,7 @@ impl Action {
             match (params.get(field.name), field.kind) {
                 ("", _) if !field.is_required => {}
                 (_, Kind::Switch) => line.extend([" ", field.flag]),
+                (_, Kind::Secret | Kind::Pem) => line.extend([" ", field.flag, " FILE"]),
                 (value, _) => line.extend([" ", field.flag, " ", &word(field.name, value)]),
             }
         }

@@ -31,7 +31,14 @@ pub(super) async fn page(
         inputs.push(input(session, field, params.get(field.name)).await);
     }
     let preview = match failure {
-        Some(problem) => widgets::problem(problem),
+        Some(problem) => html! {
+            (widgets::problem(problem))
+            @if action.has_secrets() { p.muted { "Enter the secrets again." } }
+        },
+        // A preview runs while the user types, and must not try a key at a half-typed address.
+        None if action.has_secrets() => {
+            html! { p.muted { "The settings are tested when you submit the form." } }
+        }
         None if action.is_complete(params) => match plan(session, action, params).await {
             Ok(plan) => steps(&plan),
             Err(problem) => widgets::problem(&problem),
@@ -98,10 +105,11 @@ fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
 
 async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<Plan> {
     let (method, path, body) = action.request(params)?;
+    let separator = if path.contains('?') { '&' } else { '?' };
     api::decode(
         &session
             .api
-            .call(method, &format!("{path}?dry_run=true"), body.as_ref())
+            .call(method, &format!("{path}{separator}dry_run=true"), body.as_ref())
             .await?,
     )
 }
@@ -129,6 +137,9 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         is_required,
         ..
     } = *field;
+    // The form comes back without its secrets. Submitting it without the passphrase would turn encryption off.
+    let is_required =
+        is_required || (matches!(field.kind, Kind::Secret | Kind::Repeat(_)) && !value.is_empty());
     let choices: Option<Vec<String>> = match field.kind {
         Kind::OneOf(values) => Some(values.iter().map(ToString::to_string).collect()),
         Kind::NameFrom("/tenants") if session.identity.tenant.is_some() => return html! {},
@@ -143,7 +154,16 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         Kind::Switch => {
             return html! { label.switch { input type="checkbox" name=(name) checked[!value.is_empty()]; (label) } };
         }
-        Kind::Text | Kind::Size | Kind::Number | Kind::List | Kind::Properties => None,
+        Kind::Text
+        | Kind::Size
+        | Kind::Rate
+        | Kind::Number
+        | Kind::List
+        | Kind::Properties
+        | Kind::Secret
+        | Kind::Repeat(_)
+        | Kind::Pem
+        | Kind::Query => None,
     };
     html! {
         label for=(name) { (label) @if !is_required { span.muted { " (optional)" } } }
@@ -152,6 +172,10 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
                 option value="" { (hint) }
                 @for choice in choices { option selected[choice == value] { (choice) } }
             }
+        } @else if matches!(field.kind, Kind::Secret | Kind::Repeat(_)) {
+            input type="password" id=(name) name=(name) placeholder=(hint) required[is_required] autocomplete="new-password";
+        } @else if matches!(field.kind, Kind::Pem) {
+            textarea id=(name) name=(name) placeholder=(hint) rows="2" spellcheck="false" { (value) }
         } @else {
             input id=(name) name=(name) value=(value) placeholder=(hint) required[is_required] autocomplete="off"
                 autocapitalize="off" spellcheck="false";

@@ -1,5 +1,6 @@
 //! Actions: each has a form page that previews the change with a dry run and shows the `storctl` command.
 
+mod backups;
 mod cluster;
 mod definition;
 mod form;
@@ -18,7 +19,10 @@ use crate::{api, layout, widgets};
 use definition::{Action, Then, fill_path, fill_text};
 
 fn all() -> impl Iterator<Item = &'static Action> {
-    volumes::ACTIONS.iter().chain(cluster::ACTIONS)
+    volumes::ACTIONS
+        .iter()
+        .chain(cluster::ACTIONS)
+        .chain(backups::ACTIONS)
 }
 
 /// The action, if it exists and the session may run it.
@@ -166,7 +170,9 @@ mod tests {
                 action.id
             );
             assert!(
-                method != "DELETE" || action.confirm.is_some() || action.id == "volume-detach",
+                method != "DELETE"
+                    || action.confirm.is_some()
+                    || ["volume-detach", "backup-cancel"].contains(&action.id),
                 "{}",
                 action.id
             );
@@ -189,6 +195,31 @@ mod tests {
         assert_eq!(
             create.command(&Params::default()),
             "storctl volume create NAME SIZE"
+        );
+    }
+
+    #[test]
+    fn secrets_are_in_the_request_and_not_in_the_command() {
+        let form = "name=r&url=s3://b&access_key_id=id&secret_access_key=key+&passphrase=+a+b";
+        let create = action("remote-create");
+        assert!(create.request(&Params::parse(form.as_bytes())).is_err());
+        let params = Params::parse(format!("{form}&repeated=+a+b").as_bytes());
+        let credentials = json!({"access_key_id": "id", "secret_access_key": "key"});
+        let body = json!({"name": "r", "url": "s3://b", "credentials": credentials, "passphrase": " a b"});
+        assert_eq!(create.request(&params).unwrap().2, Some(body));
+        assert_eq!(
+            create.command(&params),
+            "storctl remote create r s3://b --credentials-file FILE --passphrase-file FILE"
+        );
+    }
+
+    #[test]
+    fn the_owner_of_a_backup_is_in_the_query() {
+        let params = Params::parse(b"remote=r&volume=v&backup=b&tenant=t");
+        let path = "/remotes/r/backups/v/b?tenant=t".to_owned();
+        assert_eq!(
+            action("backup-delete").request(&params).unwrap(),
+            (Method::DELETE, path, None)
         );
     }
 

@@ -1,5 +1,6 @@
 //! The pages that show the cluster. They only read; their buttons lead to [`crate::actions`].
 
+pub(crate) mod backups;
 pub(crate) mod logs;
 pub(crate) mod nodes;
 pub(crate) mod overview;

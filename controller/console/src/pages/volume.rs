@@ -27,7 +27,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
     let params = [("volume", name)];
-    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "volume-delete"] { (button(session, id, &params)) } };
+    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "backup-create", "volume-delete"] { (button(session, id, &params)) } };
     let state = word(&volume.state);
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
@@ -140,7 +140,10 @@ fn snapshot_table(session: &Session, snapshots: &[Snapshot]) -> Markup {
             bytes(snapshot.size_bytes),
             html! { (present) " of " (snapshot.wanted_copies) },
             widgets::time(&snapshot.created),
-            html! { @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) } },
+            html! {
+                (button(session, "snapshot-backup", &[("volume", &snapshot.volume), ("name", &snapshot.name)]))
+                @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) }
+            },
         ]
     });
     widgets::table(

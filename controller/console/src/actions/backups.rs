@@ -1,0 +1,257 @@
+//! The actions on remotes, backups and backup jobs.
+
+use serde_json::{Map, Value, json};
+
+use super::definition::Kind::{List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text};
+use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+
+const ON_BACKUPS: Action = Action {
+    page: "/ui/backups",
+    ..DEFAULTS
+};
+const ON_REMOTE: Action = Action {
+    page: "/ui/backups/{remote}",
+    ..DEFAULTS
+};
+const REMOTE_CHANGE: Action = Action {
+    operation: "remotes_set",
+    request: "PATCH /remotes/{remote}",
+    ..ON_REMOTE
+};
+/// Starts a job on an existing backup, and opens the page that shows the job.
+const BACKUP_JOB: Action = Action {
+    fields: &[OWNER],
+    then: Then::Open("/ui/backups"),
+    ..ON_REMOTE
+};
+const BACKUP_CREATE: Action = Action {
+    label: "Back up",
+    operation: "backups_create",
+    request: "POST /remotes/{remote}/backups",
+    command: "backup create {volume}@{name}",
+    body: |backup| json!({"volume": backup.get("volume"), "name": backup.get("name")}),
+    page: "/ui/volumes/{volume}",
+    then: Then::Open("/ui/backups"),
+    ..DEFAULTS
+};
+const OWNER: Field = optional("tenant", "", Query, "--tenant", "");
+const REMOTE: Field = required(
+    "remote",
+    "Remote",
+    NameFrom("/remotes"),
+    "--remote",
+    "choose a remote",
+);
+const TENANT: Field = required("tenant", "Tenant", NameFrom("/tenants"), "", "choose a tenant");
+const SESSION_TOKEN: Field = optional("session_token", "Session token", Secret, "", "");
+
+/// Moves the parts of the access key into the object `credentials`.
+fn nest_credentials(mut body: Value) -> Value {
+    if let Some(fields) = body.as_object_mut() {
+        let names = ["access_key_id", "secret_access_key", "session_token"];
+        let key: Map<_, _> = names
+            .into_iter()
+            .filter_map(|name| fields.remove_entry(name))
+            .collect();
+        if !key.is_empty() {
+            // The parts are usually pasted, and no part of a key begins or ends with a space.
+            let trimmed = key
+                .iter()
+                .map(|(name, part)| (name, part.as_str().map(str::trim)));
+            fields.insert("credentials".to_owned(), trimmed.collect());
+        }
+    }
+    body
+}
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action {
+        id: "remote-create",
+        label: "Add remote",
+        title: "Add a remote",
+        description: "The storage nodes test the location, and initialize it if it is empty. Keep the passphrase \
+                      outside the cluster: no backup can be restored without it.",
+        operation: "remotes_create",
+        request: "POST /remotes",
+        command: "remote create {name} {url}",
+        fields: &[
+            required("name", "Name", Text, "", "offsite"),
+            required("url", "URL", Text, "", "s3://BUCKET/PREFIX or file:///PATH"),
+            optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3"),
+            optional("region", "Region", Text, "--region", "us-east-1"),
+            optional("access_key_id", "Access key ID", Secret, "--credentials-file", ""),
+            optional("secret_access_key", "Secret access key", Secret, "", ""),
+            SESSION_TOKEN,
+            optional(
+                "instance_credentials",
+                "Use the credentials of each node's cloud instance",
+                Switch,
+                "--instance-credentials",
+                "",
+            ),
+            optional(
+                "passphrase",
+                "Passphrase",
+                Secret,
+                "--passphrase-file",
+                "no encryption",
+            ),
+            optional("repeated", "Repeat the passphrase", Repeat("passphrase"), "", ""),
+            optional(
+                "ca_certificates",
+                "CA certificates of the endpoint",
+                Pem,
+                "--endpoint-ca-file",
+                "the system's",
+            ),
+            optional(
+                "max_bytes_per_second",
+                "Bandwidth limit of each node",
+                Rate,
+                "--bandwidth-limit",
+                "none",
+            ),
+            optional("tenants", "Tenants", List, "--tenant", "none"),
+        ],
+        body: nest_credentials,
+        ..ON_BACKUPS
+    },
+    Action {
+        id: "remote-credentials",
+        label: "Replace key",
+        title: "Replace the access key of {remote}",
+        description: "The storage nodes test the new key first.",
+        command: "remote set {remote}",
+        fields: &[
+            required("access_key_id", "Access key ID", Secret, "--credentials-file", ""),
+            required("secret_access_key", "Secret access key", Secret, "", ""),
+            SESSION_TOKEN,
+        ],
+        body: nest_credentials,
+        ..REMOTE_CHANGE
+    },
+    Action {
+        id: "remote-limit",
+        label: "Set limit",
+        title: "Limit the bandwidth to {remote}",
+        description: "The limit applies to each storage node. 0 removes it.",
+        command: "remote set {remote}",
+        fields: &[required(
+            "max_bytes_per_second",
+            "Bandwidth limit",
+            Rate,
+            "--bandwidth-limit",
+            "50Mi",
+        )],
+        ..REMOTE_CHANGE
+    },
+    Action {
+        id: "remote-grant",
+        label: "Grant",
+        title: "Grant {remote} to a tenant",
+        description: "The tenant can use the remote, and sees only its own backups.",
+        command: "remote grant {remote} {tenant}",
+        fields: &[TENANT],
+        body: |form| json!({"grant": [form.get("tenant")]}),
+        ..REMOTE_CHANGE
+    },
+    Action {
+        id: "remote-revoke",
+        label: "Revoke",
+        title: "Revoke {remote} from a tenant",
+        description: "The tenant can no longer use the remote. Its backups are kept.",
+        command: "remote revoke {remote} {tenant}",
+        fields: &[TENANT],
+        body: |form| json!({"revoke": [form.get("tenant")]}),
+        ..REMOTE_CHANGE
+    },
+    Action {
+        id: "remote-delete",
+        label: "Remove",
+        title: "Remove the remote {remote}",
+        description: "Its backups are kept. The cluster forgets its credentials and its passphrase.",
+        operation: "remotes_delete",
+        request: "DELETE /remotes/{remote}",
+        command: "remote delete {remote}",
+        confirm: Some("{remote}"),
+        ..ON_BACKUPS
+    },
+    Action {
+        id: "backup-create",
+        title: "Back up {volume}",
+        description: "A snapshot of this name is taken if it does not exist. It is kept after the backup.",
+        fields: &[
+            fixed("volume", Text),
+            required("name", "Name", Text, "", "monday"),
+            REMOTE,
+        ],
+        ..BACKUP_CREATE
+    },
+    Action {
+        id: "snapshot-backup",
+        title: "Back up {volume}@{name}",
+        description: "Only the data that the remote lacks is uploaded.",
+        fields: &[fixed("volume", Text), fixed("name", Text), REMOTE],
+        ..BACKUP_CREATE
+    },
+    Action {
+        id: "backup-restore",
+        label: "Restore",
+        title: "Restore {volume}@{backup}",
+        description: "The new volume can be attached once all its data is downloaded and verified.",
+        operation: "backups_restore",
+        request: "POST /remotes/{remote}/backups/{volume}/{backup}/restore",
+        command: "backup restore {volume}@{backup} --remote {remote}",
+        fields: &[
+            required("name", "Name of the new volume", Text, "--as", "db1-restored"),
+            optional(
+                "class",
+                "Class",
+                NameFrom("/classes"),
+                "--class",
+                "from the backup",
+            ),
+            optional(
+                "replicas",
+                "Replicas",
+                Number,
+                "--replicas",
+                "from the class or the backup",
+            ),
+            optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
+            OWNER,
+        ],
+        ..BACKUP_JOB
+    },
+    Action {
+        id: "backup-verify",
+        label: "Verify",
+        title: "Verify {volume}@{backup}",
+        description: "A storage node downloads the backup and checks every chunk.",
+        operation: "backups_verify",
+        request: "POST /remotes/{remote}/backups/{volume}/{backup}/verify",
+        command: "backup verify {volume}@{backup} --remote {remote}",
+        ..BACKUP_JOB
+    },
+    Action {
+        id: "backup-delete",
+        label: "Delete",
+        title: "Delete the backup {volume}@{backup}",
+        description: "The backup is lost. Other backups are not affected.",
+        operation: "backups_delete",
+        request: "DELETE /remotes/{remote}/backups/{volume}/{backup}",
+        command: "backup delete {volume}@{backup} --remote {remote}",
+        confirm: Some("{backup}"),
+        ..BACKUP_JOB
+    },
+    Action {
+        id: "backup-cancel",
+        label: "Cancel job",
+        title: "Cancel the {kind} job of {backup}",
+        description: "The job stops. The volume of an unfinished restore is deleted.",
+        operation: "backups_cancel",
+        request: "DELETE /backup-jobs/{job}",
+        command: "backup cancel {job}",
+        ..ON_BACKUPS
+    },
+];

@@ -1,0 +1,212 @@
+//! The pages for backups: the remotes with the jobs and schedules, and the backups in one remote.
+
+use std::cmp::Reverse;
+
+use axum::extract::Path;
+use axum::response::{IntoResponse as _, Response};
+use maud::{Markup, html};
+use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Page, Remote, Schedule};
+use stor_api::size;
+
+use super::settings;
+use crate::actions::button;
+use crate::api::{self, encode};
+use crate::layout;
+use crate::session::Session;
+use crate::widgets::{self, badge, bytes, card, chips, optional, text};
+
+const MAX_JOBS_SHOWN: usize = 30;
+const PAGE_SIZE: usize = 50;
+
+pub(crate) async fn overview(session: Session) -> Response {
+    session.page("Backups", overview_content(&session).await)
+}
+
+async fn overview_content(session: &Session) -> api::Result<Markup> {
+    let remotes: Vec<Remote> = session.api.list("/remotes").await?;
+    let jobs = session.api.list("/backup-jobs").await?;
+    Ok(html! {
+        h1 { "Backups" }
+        (card("Remotes", button(session, "remote-create", &[]), remote_table(session, &remotes)))
+        (card("Jobs", "", job_table(session, jobs)))
+        @if session.may("schedules_list") { (schedules_card(session).await?) }
+    })
+}
+
+fn remote_link(name: &str) -> Markup {
+    html! { a href={ "/ui/backups/" (encode(name)) } { (text(name)) } }
+}
+
+fn encryption(remote: &Remote) -> Markup {
+    text(if remote.encrypted { "yes" } else { "no" })
+}
+
+fn limit(remote: &Remote) -> Markup {
+    html! { @if let Some(rate) = remote.max_bytes_per_second { (bytes(rate)) "/s" } }
+}
+
+fn remote_table(session: &Session, remotes: &[Remote]) -> Markup {
+    let rows = remotes.iter().map(|remote| {
+        [
+            remote_link(&remote.name),
+            optional(remote.url.as_ref()),
+            encryption(remote),
+            limit(remote),
+            chips(&remote.tenants),
+            html! {
+                a.button href={ "/ui/backups/" (encode(&remote.name)) } { "Show backups" }
+                (button(session, "remote-delete", &[("remote", &remote.name)]))
+            },
+        ]
+    });
+    widgets::table(
+        ["Name", "URL", "Encrypted", ">Limit per node", "Tenants", ">"],
+        rows,
+        "No remotes yet. A remote is a bucket or a shared directory that an administrator adds for backups.",
+    )
+}
+
+/// The running jobs, the queued ones and the finished ones, each newest first.
+fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
+    jobs.sort_by_cached_key(|job| {
+        (
+            job.state.is_finished(),
+            job.nodes.is_empty() && !job.state.is_finished(),
+            Reverse(job.id.clone()),
+        )
+    });
+    let rows = jobs.iter().take(MAX_JOBS_SHOWN).map(|job| {
+        let (backup, is_active) = (format!("{}@{}", job.volume, job.name), !job.state.is_finished());
+        let percent = u128::from(job.done_bytes) * 100 / u128::from(job.total_bytes.max(1));
+        let params = [("job", job.id.as_str()), ("kind", job.kind.word()), ("backup", &backup)];
+        [
+            text(job.kind.word()),
+            html! { (text(&backup)) @if let Some(target) = &job.target { " as " (widgets::link("volume", target)) } },
+            remote_link(&job.remote),
+            badge(&job.state),
+            html! {
+                @if is_active && job.total_bytes > 0 { (widgets::progress(u8::try_from(percent).unwrap_or(100).into())) }
+                @if !is_active && job.uploaded_bytes > 0 { span.muted { (bytes(job.uploaded_bytes)) " uploaded " } }
+                @if let Some(reason) = &job.reason { (widgets::sentence(reason)) }
+            },
+            widgets::time(&job.created),
+            html! { @if is_active { (button(session, "backup-cancel", &params)) } },
+        ]
+    });
+    html! {
+        (widgets::table(
+            ["Kind", "Backup", "Remote", "State", "Progress", "Created", ">"],
+            rows,
+            "No jobs yet. To start a backup, open a volume.",
+        ))
+        @if jobs.len() > MAX_JOBS_SHOWN {
+            p.muted { (MAX_JOBS_SHOWN) " of " (jobs.len()) " jobs. " code { "storctl backup jobs" } " lists all." }
+        }
+    }
+}
+
+async fn schedules_card(session: &Session) -> api::Result<Markup> {
+    let mut schedules: Vec<Schedule> = session.api.list("/schedules").await?;
+    schedules.retain(|schedule| schedule.remote.is_some());
+    let rows = schedules
+        .iter()
+        .map(|schedule| settings::schedule_row(session, schedule));
+    let table = widgets::table(settings::SCHEDULE_COLUMNS, rows, "No schedule makes backups yet.");
+    Ok(card("Schedules", button(session, "schedule-create", &[]), table))
+}
+
+/// Not refreshed by the script, because each listing sends billed requests to the bucket.
+pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Response {
+    let remote: Remote = match session.api.get(&format!("/remotes/{}", encode(&name))).await {
+        Ok(remote) => remote,
+        Err(problem) => return session.page(&name, Err(problem)),
+    };
+    let has_key =
+        remote.url.as_ref().is_some_and(|url| url.starts_with("s3:")) && !remote.instance_credentials;
+    let params = [("remote", name.as_str())];
+    let buttons = html! {
+        @if has_key { (button(&session, "remote-credentials", &params)) }
+        @for id in ["remote-limit", "remote-grant"] { (button(&session, id, &params)) }
+        @if !remote.tenants.is_empty() { (button(&session, "remote-revoke", &params)) }
+    };
+    // The buttons that repair an unreachable remote stay available.
+    let backups = backup_page(&session, &name)
+        .await
+        .unwrap_or_else(|problem| widgets::problem(&problem));
+    let filter = html! { form.filters method="get" data-static {
+        input type="search" name="volume" value=(session.query.get("volume")) placeholder="Volume name" aria-label="Volume name";
+        button { "Show" }
+    } };
+    let content = html! {
+        (widgets::heading(html! { "Remote " (text(&name)) }, buttons))
+        section.card { (details(&remote)) }
+        (card("Backups", filter, backups))
+    };
+    layout::form_page(Some(&session.frame()), &name, &content).into_response()
+}
+
+fn details(remote: &Remote) -> Markup {
+    widgets::facts(&[
+        ("URL", optional(remote.url.as_ref())),
+        ("Endpoint", optional(remote.endpoint.as_ref())),
+        ("Region", optional(remote.region.as_ref())),
+        (
+            "Credentials",
+            html! { @if remote.instance_credentials { "from each node's cloud instance" } },
+        ),
+        ("Encrypted", encryption(remote)),
+        ("Limit per node", limit(remote)),
+        ("Tenants", chips(&remote.tenants)),
+    ])
+}
+
+async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
+    let query = &session.query;
+    let mut path = format!(
+        "/remotes/{}/backups?limit={PAGE_SIZE}&after={}",
+        encode(remote),
+        encode(query.get("after"))
+    );
+    if !query.get("volume").is_empty() {
+        path.extend(["&volume=", &encode(query.get("volume"))]);
+    }
+    let page: Page<Backup> = session.api.get(&path).await?;
+    Ok(html! {
+        (widgets::table(
+            ["Name", "Tenant", ">Size", ">Data", ">Uploaded", "Created", "Properties", ">"],
+            page.items.iter().map(|backup| backup_row(session, backup)),
+            "No backups found.",
+        ))
+        nav.pager aria-label="Pages" {
+            @if !query.get("after").is_empty() { a.button href=(query.query_with(&[("after", "")])) { "First" } }
+            @if let Some(next) = &page.next { a.button href=(query.query_with(&[("after", next)])) { "Next" } }
+        }
+    })
+}
+
+fn backup_row(session: &Session, backup: &Backup) -> [Markup; 8] {
+    let params = [
+        ("remote", backup.remote.as_str()),
+        ("volume", &backup.volume),
+        ("backup", &backup.name),
+        ("tenant", backup.tenant.as_deref().unwrap_or_default()),
+    ];
+    let is_readable = backup.error.is_none();
+    let amount = |value| html! { @if is_readable { (size::format(value)) } };
+    [
+        text(format!("{}@{}", backup.volume, backup.name)),
+        optional(backup.tenant.as_ref()),
+        amount(backup.size_bytes),
+        amount(backup.data_bytes),
+        amount(backup.uploaded_bytes),
+        widgets::time(&backup.created),
+        html! {
+            @if let Some(error) = &backup.error { (badge(&"error")) " " (widgets::sentence(error)) }
+            (widgets::properties(&backup.properties))
+        },
+        html! {
+            @if is_readable && backup.volume != CATALOGUE_VOLUME { (button(session, "backup-restore", &params)) }
+            @for id in ["backup-verify", "backup-delete"] { (button(session, id, &params)) }
+        },
+    ]
+}
