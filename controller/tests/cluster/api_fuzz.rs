@@ -51,6 +51,8 @@ fn plausible_values(field: &str) -> &'static [&'static str] {
         "pool" => &["sp01", "sp01", "sp02"],
         "class" => &["gold", "silver"],
         "controller" => &["c1"],
+        "remote" => &["gold", "gold", "silver"],
+        "url" => &["file:///backups"],
         "schedule" => &["gold", "db1"],
         "cron" => &["0 2 1 1 *", "0 2 30 2 *"],
         "name" => &["s3", "k2", "db1", "db2", "db3", "sp01", "sp02", "gold", "silver"],
@@ -351,7 +353,7 @@ impl RequestGenerator {
     }
 }
 
-/// A cluster with objects for requests to refer to: the attached volume db1, a class, and three nodes with
+/// A cluster with objects for requests to refer to: the attached volume db1, a class, a remote, and three nodes with
 /// satellites.
 struct PopulatedCluster {
     _root: tempfile::TempDir,
@@ -367,7 +369,9 @@ async fn populated_cluster() -> PopulatedCluster {
     satellites.push(diskless(&controllers, "k1").await);
     let class: ClassSpec = serde_json::from_str(r#"{"name":"gold"}"#).unwrap();
     client.create_class(&class).await.unwrap();
+    let remote = serde_json::from_str(r#"{"name":"gold","url":"file:///backups"}"#).unwrap();
     client.create_volume(&spec("db1")).await.unwrap();
+    client.create_remote(&remote).await.unwrap();
     client.attach("db1", &on("k1")).await.unwrap();
     until("the attached volume is healthy", async || {
         client.volume("db1").await.unwrap().state == VolumeState::Healthy

@@ -63,7 +63,7 @@ fn action(random: &mut Random, index: u64) -> Action {
                     provision_limit: u64::MAX >> 1,
                 })
                 .collect(),
-            format: stor_catalogue::command::VolumeFormat::default(),
+            format: VolumeFormat::default(),
         }),
         1 | 2 => Action::ReplicasObserved {
             node: node(random),
@@ -177,7 +177,7 @@ fn action(random: &mut Random, index: u64) -> Action {
             }],
             owner: None,
             tenant: None,
-            format: stor_catalogue::command::VolumeFormat::default(),
+            format: VolumeFormat::default(),
         }),
     }
 }

@@ -180,6 +180,7 @@ pub(crate) fn hello(name: &str) -> Hello {
         node: name.into(),
         version: "0.1.0".into(),
         boot_id: "b".into(),
+        features: stor_proto::Features::BACKUPS.bits(),
         data_address: if name.starts_with('s') {
             format!("127.0.0.1:3{name}")
         } else {
@@ -271,10 +272,12 @@ fn handle_message(
                 ..ChangedBlocks::default()
             }));
         }
+        from_controller::Kind::RemoteRequest(request) => {
+            return Some(from_satellite::Kind::RemoteResponse(remote_response(&request)));
+        }
         from_controller::Kind::RemoveOrphans(_)
         | from_controller::Kind::FindChangedBlocks(_)
-        | from_controller::Kind::BackupJobs(_)
-        | from_controller::Kind::RemoteRequest(_) => {}
+        | from_controller::Kind::BackupJobs(_) => {}
     }
     None
 }
@@ -368,4 +371,32 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
         }
     }
     (status, stops)
+}
+
+/// Answers for a remote in which the volume `db1` has a backup of every name.
+fn remote_response(request: &stor_proto::satellite::RemoteRequest) -> stor_proto::satellite::RemoteResponse {
+    use stor_backup::job::{Operation, Request, Response};
+
+    let mut listing = stor_backup::Listing::default();
+    if let Operation::List(query) = serde_json::from_slice::<Request>(&request.request)
+        .unwrap()
+        .operation
+        && query.volume.is_none_or(|volume| volume == "db1")
+    {
+        let mut record = stor_backup::Record::default();
+        record.description.size_bytes = 1 << 20;
+        record.description.backup = stor_backup::BackupName {
+            volume: "db1".into(),
+            name: query.name.unwrap_or_else(|| "nightly".into()),
+            tenant: query.tenant,
+        };
+        listing.entries.push(stor_backup::Entry {
+            backup: record.description.backup.clone(),
+            record: Ok(record),
+        });
+    }
+    stor_proto::satellite::RemoteResponse {
+        id: request.id,
+        response: serde_json::to_vec(&Response::Ok(listing)).unwrap(),
+    }
 }

@@ -13,7 +13,7 @@ use super::{Done, Explanation, OperationError, Options, Result, Running, plan, p
 use crate::cluster::{Context, ReadView};
 
 /// The lowest rate limit. Below it, the transfer of one pack would outlast the timeouts of a job.
-const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// Loads a remote that the caller may use.
 pub async fn require(view: &mut ReadView, name: &str) -> Result<Remote> {

@@ -15,12 +15,13 @@ const JSON: &str = "application/json";
 /// The form of a name that [`stor_api::name::check`] accepts.
 const NAME_PATTERN: &str = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$";
 /// The path parameters and request fields that hold the name of an object.
-const NAME_FIELDS: [&str; 9] = [
+const NAME_FIELDS: [&str; 10] = [
     "class",
     "controller",
     "name",
     "node",
     "pool",
+    "remote",
     "schedule",
     "tenant",
     "token",
@@ -39,6 +40,8 @@ pub fn openapi() -> Value {
     let mut document = json!(generated());
     for operation in values(document.get_mut("paths")).flat_map(|path| values(Some(path))) {
         let id = operation.get("operationId").and_then(Value::as_str);
+        // Backups of the catalogue have a volume name that no volume can have.
+        let is_backup = id.is_some_and(|id| id.starts_with("backups_"));
         if let Some(roles) = authorize::documented_roles(id.unwrap_or_default()) {
             set(operation, "security", json!([{ SECURITY_SCHEME: roles }]));
         }
@@ -46,7 +49,8 @@ pub fn openapi() -> Value {
         add_plan_response(operation);
         let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
         for parameter in parameters.into_iter().flatten() {
-            if is(parameter, "in", "path") && NAME_FIELDS.iter().any(|name| is(parameter, "name", name)) {
+            let is_name = NAME_FIELDS.iter().any(|name| is(parameter, "name", name));
+            if is(parameter, "in", "path") && is_name && !(is_backup && is(parameter, "name", "volume")) {
                 require_name(parameter.get_mut("schema"));
             }
         }
