@@ -35,7 +35,8 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn directory() -> anyhow::Result<Self> {
-        let dir = tempfile::tempdir()?;
+        // In a virtual machine, /tmp is in memory.
+        let dir = tempfile::tempdir_in("/var/tmp")?;
         fs::write(dir.path().join("passphrase"), format!("{PASSPHRASE}\n"))?;
         Ok(Self { dir, minio: None })
     }
