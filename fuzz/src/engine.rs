@@ -89,7 +89,7 @@ pub(crate) fn responses(input: &[u8]) {
         inherited_client: false,
         local: None,
     };
-    let mut engine = Engine::<u8>::new(harness.now, start);
+    let mut engine = Engine::<u64>::new(harness.now, start);
     let mut out = Vec::new();
     engine.step(harness.now, Event::Tick, &mut out);
     harness.execute(&mut out);
@@ -103,7 +103,7 @@ pub(crate) fn responses(input: &[u8]) {
 }
 
 impl Harness {
-    fn event(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u8>> {
+    fn event(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u64>> {
         let replica = ReplicaId(1 + u32::from(reader.byte() % 2));
         Some(match reader.byte() % 10 {
             0 => {
@@ -148,7 +148,7 @@ impl Harness {
     }
 
     /// Builds a response to a sent message. The response is either valid or has arbitrary fields.
-    fn response(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u8>> {
+    fn response(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u64>> {
         let index = usize::from(reader.byte()).checked_rem(self.sent.len())?;
         let (replica, link, request) = self.sent.remove(index);
         let mut header = request.reply(Status::Ok);
@@ -166,7 +166,7 @@ impl Harness {
             header.kind = Kind::try_from(reader.byte() % 17).ok()?;
         }
         let body = match header.kind {
-            Kind::Read => Body::Data(selector),
+            Kind::Read => Body::Data(selector.into()),
             Kind::Open if !selector.is_multiple_of(4) => Body::Bytes(info().encode()),
             Kind::Open => Body::Bytes(arbitrary_info(reader).encode()),
             Kind::GetMap | Kind::Extents | Kind::Digest => Body::Bytes(reader.take_up_to(96).to_vec()),
@@ -180,7 +180,7 @@ impl Harness {
         })
     }
 
-    fn execute(&mut self, out: &mut Vec<Command<u8>>) {
+    fn execute(&mut self, out: &mut Vec<Command<u64>>) {
         for command in out.drain(..) {
             match command {
                 Command::Connect { replica, link } => {
@@ -215,10 +215,18 @@ impl Harness {
     }
 }
 
-fn client_request(reader: &mut Bytes<'_>) -> Request<u8> {
+fn client_request(reader: &mut Bytes<'_>) -> Request<u64> {
     let offset = u64::from(reader.byte()) * (SIZE / 256);
-    let len = u64::from(reader.byte() % 16 + 1) * 4096;
-    let range = ByteRange::new(offset, len.min(SIZE - offset));
+    let shape = u64::from(reader.byte());
+    let len = ((shape % 16 + 1) * 4096).min(SIZE - offset);
+    // A quarter of the requests leave out 512 bytes at their start, their end or both.
+    let (head, tail) = match shape / 16 {
+        12 => (512, 0),
+        13 => (0, 512),
+        14 | 15 => (512, 512),
+        _ => (0, 0),
+    };
+    let range = ByteRange::new(offset + head, len - head - tail);
     match reader.byte() % 7 {
         0 => Request::Flush,
         6 => Request::Extents(range),
@@ -230,7 +238,7 @@ fn client_request(reader: &mut Bytes<'_>) -> Request<u8> {
         },
         selector => Request::Write {
             range,
-            data: selector,
+            data: selector.into(),
             fua: selector == 3,
         },
     }

@@ -50,6 +50,18 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// The logical sector size of a volume that specifies none.
+pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
+
+fn default_sector_size() -> u32 {
+    DEFAULT_SECTOR_SIZE
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_default_sector_size(size: &u32) -> bool {
+    *size == DEFAULT_SECTOR_SIZE
+}
+
 /// How clients access an engine's volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "transport")]
@@ -123,6 +135,12 @@ pub struct Config {
     pub transport: Transport,
     /// Reject writes.
     pub read_only: bool,
+    /// The logical sector size in bytes. Requests that are not aligned to it are rejected.
+    #[serde(
+        default = "default_sector_size",
+        skip_serializing_if = "is_default_sector_size"
+    )]
+    pub sector_size: u32,
     /// The rate limits for local clients.
     #[serde(default)]
     pub limits: Limits,

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use stor_device::Shared;
+use stor_device::{Buf, Shared};
+use stor_replication::body::Payload;
+use stor_replication::range::ByteRange;
 use stor_replication::wire::crc32c;
 
 /// A range of a shared buffer with its checksum. The checksum is computed once, because the same bytes go to
@@ -31,4 +33,48 @@ impl Data {
     pub(crate) fn len(&self) -> usize {
         self.range.len()
     }
+}
+
+impl Payload for Data {
+    fn slice(&self, range: ByteRange) -> Self {
+        let Range { start, end } = within(range, self.len());
+        if end - start == self.len() {
+            return self.clone();
+        }
+        Self::new(
+            self.buffer.clone(),
+            self.range.start + start..self.range.start + end,
+        )
+    }
+
+    fn patched(&self, range: ByteRange, new: Option<&Self>) -> Self {
+        let mut copy = Buf::new(self.len());
+        copy_prefix(&mut copy, self);
+        let target = copy.get_mut(within(range, self.len())).unwrap_or_default();
+        match new {
+            Some(new) => copy_prefix(target, new),
+            None => target.fill(0),
+        }
+        Self::whole(copy.into())
+    }
+
+    fn joined(&self, next: &Self) -> Self {
+        let mut both = Buf::new(self.len() + next.len());
+        let (first, second) = both.split_at_mut(self.len());
+        copy_prefix(first, self);
+        copy_prefix(second, next);
+        Self::whole(both.into())
+    }
+}
+
+/// Converts `range` to indices, limited to `len` because a peer may have sent too little data.
+fn within(range: ByteRange, len: usize) -> Range<usize> {
+    let index = |at| usize::try_from(at).map_or(len, |at| at.min(len));
+    index(range.offset)..index(range.end())
+}
+
+/// Copies as many bytes as both sides have.
+fn copy_prefix(to: &mut [u8], from: &Data) {
+    let from = from.buffer.get(from.range.clone()).unwrap_or_default();
+    to.iter_mut().zip(from).for_each(|(to, from)| *to = *from);
 }

@@ -222,6 +222,7 @@ impl Engine {
             attachment: 0,
             secondaries: Vec::new(),
             secondaries_revision: 0,
+            sector_size: 4096,
             session: 0,
             features: Features::SUPPORTED,
         };

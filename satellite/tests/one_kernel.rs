@@ -121,7 +121,7 @@ impl Node {
 
     /// Attaches the volume and returns the path of its loop device.
     fn attach(&self) -> PathBuf {
-        let link = self.call(|agent| agent.devices.attach(volume(), "db", false).unwrap());
+        let link = self.call(|agent| agent.devices.attach(volume(), "db", 4096, false).unwrap());
         self.call(move |_| fs::read_link(link)).unwrap()
     }
 

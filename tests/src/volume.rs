@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use stor_api::objects::{
-    Attachment, AttachmentSpec, AttachmentState, PoolChange, ReplicaState, Volume as ApiVolume, VolumeSpec,
-    VolumeState,
+    Attachment, AttachmentSpec, AttachmentState, PoolChange, ReplicaState, Volume as ApiVolume,
+    VolumeRequest, VolumeSpec, VolumeState,
 };
 
 use crate::block::{self, BLOCK};
@@ -41,6 +41,17 @@ impl<'a> Volume<'a> {
 
     /// Creates a volume with a replica on each of `nodes`, and waits until all replicas are in sync.
     pub fn create(cluster: &'a Cluster, name: &'a str, size: u64, nodes: &[&str]) -> anyhow::Result<Self> {
+        Self::create_with(cluster, name, size, nodes, |_| ())
+    }
+
+    /// Like [`Volume::create`], with a request that `adjust` has changed.
+    pub fn create_with(
+        cluster: &'a Cluster,
+        name: &'a str,
+        size: u64,
+        nodes: &[&str],
+        adjust: impl FnOnce(&mut VolumeRequest),
+    ) -> anyhow::Result<Self> {
         let tag = format!("for-{name}");
         for node in nodes {
             let mut tags = cluster.run(cluster.client().pool(POOL, node))?.tags;
@@ -61,7 +72,9 @@ impl<'a> Volume<'a> {
             tags: vec![tag],
             ..spec(name, size)
         };
-        cluster.run(cluster.client().create_volume(&spec))?;
+        let mut request = VolumeRequest::from(spec);
+        adjust(&mut request);
+        cluster.run(cluster.client().create_volume_with(&request))?;
         let volume = Self { cluster, name };
         volume.wait_in_sync()?;
         let mut actual: Vec<String> = volume.get()?.replicas.into_iter().map(|r| r.node).collect();

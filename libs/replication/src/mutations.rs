@@ -213,6 +213,8 @@ mod list {
         FailedTrusted "R15" "the engine still trusts the known cache identity after a disk failure";
         ResyncWithoutSpace "R15" "a replica is resynced while its pool is still full";
         MinimumIgnored "R16" "neither the engine nor the catalogue enforces the minimum in-sync count";
+        MergeUnlocked "R17" "a partial write releases its lock between its read and its write";
+        MergeUnrepaired "R17" "a partial write reads a divergent sector from any in-sync replica";
         SnapshotWithoutBarrier "S1" "new writes start while a snapshot is being created";
         SnapshotUndrained "S1" "a snapshot does not wait for writes in flight";
         SnapshotUnflushed "S1" "a snapshot is created without a flush";

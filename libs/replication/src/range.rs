@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The smallest unit of a request, in bytes. All offsets and lengths are aligned to it.
+/// The smallest unit of a request to a replica, in bytes. The engine aligns client requests to it (R17).
 pub const SECTOR: u64 = 4096;
 /// Bytes covered by one bit of an out-of-sync map.
 pub const BLOCK: u64 = 64 << 10;
@@ -40,6 +40,23 @@ impl ByteRange {
         self.offset < other.end() && other.offset < self.end()
     }
 
+    /// Returns whether the range consists of whole sectors.
+    pub fn is_aligned(self) -> bool {
+        self.is_aligned_to(SECTOR)
+    }
+
+    /// Returns whether the offset and the length are multiples of `unit`.
+    pub fn is_aligned_to(self, unit: u64) -> bool {
+        self.offset.is_multiple_of(unit) && self.len.is_multiple_of(unit)
+    }
+
+    /// Returns the smallest range of whole sectors that contains this range.
+    #[must_use]
+    pub fn widened(self) -> Self {
+        let before = self.offset % SECTOR;
+        Self::new(self.offset - before, (before + self.len).next_multiple_of(SECTOR))
+    }
+
     /// Returns whether a replica of `size` bytes can serve the range: it is aligned, not empty, in bounds,
     /// and at most [`MAX_REQUEST`] bytes long.
     pub fn valid_for(self, size: u64) -> bool {
@@ -48,10 +65,7 @@ impl ByteRange {
 
     /// Returns whether the range is aligned, not empty, and within `size` bytes.
     pub fn lies_in(self, size: u64) -> bool {
-        self.len > 0
-            && self.offset.is_multiple_of(SECTOR)
-            && self.len.is_multiple_of(SECTOR)
-            && self.offset.checked_add(self.len).is_some_and(|end| end <= size)
+        self.len > 0 && self.is_aligned() && self.offset.checked_add(self.len).is_some_and(|end| end <= size)
     }
 
     /// Returns the indices of the `unit`-sized units that the range overlaps.

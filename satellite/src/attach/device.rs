@@ -67,6 +67,8 @@ pub struct DeviceSpec {
     pub name: String,
     /// The size in bytes.
     pub size: u64,
+    /// The logical sector size in bytes.
+    pub sector_size: u32,
     /// The device is read-only.
     pub read_only: bool,
 }
@@ -114,7 +116,13 @@ pub trait Devices: Send + Sync + std::fmt::Debug {
 
     /// Attaches a loop device to the volume's file and creates the symbolic link to it. Returns the path of
     /// the link. Idempotent.
-    fn attach(&self, volume: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError>;
+    fn attach(
+        &self,
+        volume: VolumeId,
+        name: &str,
+        sector_size: u32,
+        read_only: bool,
+    ) -> Result<PathBuf, DeviceError>;
 
     /// Connects an nbd device to the volume's engine, replacing any connections to an earlier engine, or
     /// starts the ublk device so that its requests reach the engine. Creates the symbolic link.

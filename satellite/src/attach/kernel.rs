@@ -3,7 +3,7 @@
 //! ```text
 //! STATE/fuse/<volume>/<node>/          FUSE mount; the engine and the agent share its connection
 //! STATE/fuse/<volume>/<node>/volume    the volume as a file
-//! /dev/loopN                           backed by that file, direct I/O, 4096-byte blocks
+//! /dev/loopN                           backed by that file, direct I/O, the volume's sector size
 //! /dev/nbdN                            nbd transport, see [`super::nbd`]
 //! /dev/ublkbN                          ublk transport, see [`super::ublk`]
 //! DEVICE_DIR/<name>                    symbolic link to one of these devices
@@ -104,7 +104,12 @@ impl KernelDevices {
         Ok(self.directory.join(name))
     }
 
-    fn create_loop(&self, volume: VolumeId, read_only: bool) -> Result<LoopDevice, DeviceError> {
+    fn create_loop(
+        &self,
+        volume: VolumeId,
+        sector_size: u32,
+        read_only: bool,
+    ) -> Result<LoopDevice, DeviceError> {
         let file = self.file(volume)?;
         let opened = OpenOptions::new()
             .read(true)
@@ -112,8 +117,8 @@ impl KernelDevices {
             .open(&file)
             .map_err(|error| failed("open", &file, error))?;
         let options = AttachOptions {
+            block_size: sector_size,
             read_only,
-            ..AttachOptions::default()
         };
         loopdev::attach(&opened, &file, options).map_err(|error| DeviceError::Failed(error.to_string()))
     }
@@ -280,12 +285,18 @@ impl Devices for KernelDevices {
         fusemount::mount(&at, MountOptions::default()).map_err(|error| DeviceError::Failed(error.to_string()))
     }
 
-    fn attach(&self, volume: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError> {
+    fn attach(
+        &self,
+        volume: VolumeId,
+        name: &str,
+        sector_size: u32,
+        read_only: bool,
+    ) -> Result<PathBuf, DeviceError> {
         // Validate the name before creating anything. A device without a link could not be found by its
         // users.
         self.link_path(name)?;
         let existing = self.loops(volume)?.into_iter().next();
-        let device = existing.map_or_else(|| self.create_loop(volume, read_only), Ok)?;
+        let device = existing.map_or_else(|| self.create_loop(volume, sector_size, read_only), Ok)?;
         if !device.direct_io {
             tracing::warn!(%volume, device = %device.path.display(), "the loop device does not use direct I/O and will use more memory");
         }

@@ -21,7 +21,6 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket
 use stor_device::blockdev::Claim;
 use stor_device::nbddev::{self, Control, DeadLinks, Device, NbdError, NewDevice, Timeouts};
 use stor_replication::ids::VolumeId;
-use stor_replication::range::SECTOR;
 use stor_transport::nbd::client::Client;
 use tokio::sync::broadcast;
 use uuid::Uuid;
@@ -197,7 +196,7 @@ impl NbdDevices {
         }
         let new = NewDevice {
             size: spec.size,
-            block_size: SECTOR,
+            block_size: spec.sector_size.into(),
             flags,
             timeouts: TIMEOUTS,
             backend: &backend,

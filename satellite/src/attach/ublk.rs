@@ -208,7 +208,8 @@ impl UblkDevices {
         let new = NewDevice {
             owner_tag: mark(&self.paths, volume),
             size: spec.size,
-            block_size: u32::try_from(SECTOR).unwrap_or(u32::MAX),
+            logical_block_size: spec.sector_size,
+            physical_block_size: u32::try_from(SECTOR).unwrap_or(u32::MAX),
             read_only: spec.read_only,
         };
         self.write_marker(volume)?;

@@ -122,6 +122,7 @@ impl EventLoop {
             };
         let mut export = Export::new(config.name.clone(), row.size);
         export.read_only = config.read_only;
+        export.min_block = config.sector_size;
         export.multi_conn = true;
         let (mut listener, mut mount, mut ublk) = (None, None, None);
         match (&config.transport, args.fuse) {
@@ -133,7 +134,7 @@ impl EventLoop {
                 })?);
             }
             (Transport::Fuse, Some(fd)) => {
-                let size = (row.size, config.read_only);
+                let size = (row.size, config.sector_size, config.read_only);
                 let created = Fuse::new(
                     fd,
                     &args.control,
@@ -146,7 +147,13 @@ impl EventLoop {
             }
             (Transport::Fuse, None) => return Err(EngineError::NoFuse),
             (Transport::Ublk { device, mark }, _) => {
-                ublk = Some(Ublk::open(*device, *mark, UBLK, &mut reactor)?);
+                ublk = Some(Ublk::open(
+                    *device,
+                    *mark,
+                    config.sector_size,
+                    UBLK,
+                    &mut reactor,
+                )?);
             }
             (Transport::None, _) => {}
         }
@@ -397,7 +404,7 @@ impl EventLoop {
                 if matches!(result, Err(IoError::Media))
                     && let Some(times) = self.log_limiter.admit(now.0, "read failed on all replicas")
                 {
-                    tracing::error!(times, "read failed: no replica can read the requested range");
+                    tracing::error!(times, "request failed: no replica can read the requested range");
                 }
                 if let Some((requester, outcome)) = self.requests.complete(now, io, result) {
                     self.reply(requester, outcome);

@@ -29,6 +29,7 @@ const SESSION_FILE: &str = "fuse-session.json";
 pub(super) struct Fuse {
     fd: Fd,
     connection: Connection,
+    sector_size: u32,
     session_file: PathBuf,
     read_token: u64,
     write_token: u64,
@@ -73,7 +74,7 @@ impl Fuse {
     pub(super) fn new(
         fd: OwnedFd,
         control: &Path,
-        (size, read_only): (u64, bool),
+        (size, sector_size, read_only): (u64, u32, bool),
         (read_token, write_token): (u64, u64),
         reactor: &mut Reactor,
         pool: &BufPool,
@@ -98,6 +99,7 @@ impl Fuse {
         Ok(Self {
             fd,
             connection,
+            sector_size,
             session_file,
             read_token,
             write_token,
@@ -174,8 +176,8 @@ impl Fuse {
         (Incoming::Nothing, buf)
     }
 
-    /// Converts a FUSE data request into a volume request. The loop device aligns its I/O to 4096 bytes.
-    /// Unaligned requests from other users are rejected here.
+    /// Converts a FUSE data request into a volume request. The loop device aligns its I/O to the logical
+    /// sector size. Unaligned requests from other users are rejected here.
     fn data(
         &mut self,
         data: proto::Data,
@@ -196,8 +198,7 @@ impl Fuse {
             proto::Data::Flush { unique } => (*unique, 0, 0),
         };
         let range = ByteRange::new(offset, len);
-        let sector = stor_replication::range::SECTOR;
-        if !offset.is_multiple_of(sector) || !len.is_multiple_of(sector) {
+        if !range.is_aligned_to(self.sector_size.into()) {
             self.write(vec![Segment::copy(&proto::error(unique, Errno::INVAL))], reactor);
             return (Incoming::Nothing, buf);
         }

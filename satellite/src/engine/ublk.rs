@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use stor_device::ublk::{self, INVALID, IO_ERROR, Operation, Queue, UblkError};
 use stor_device::{BufPool, Completion, Fd, Reactor};
 use stor_replication::engine::Request;
-use stor_replication::range::{ByteRange, SECTOR};
+use stor_replication::range::ByteRange;
 use stor_replication::time::Time;
 
 use super::request::{Outcome as Done, ReplyKind, Requester};
@@ -20,6 +20,7 @@ use crate::payload::Data;
 pub(super) struct Ublk {
     fd: Fd,
     queue: Queue,
+    sector_size: u32,
     token: u64,
     /// Tags of the requests that are waiting for admission.
     waiting: VecDeque<u16>,
@@ -40,7 +41,13 @@ pub(super) enum Incoming {
 impl Ublk {
     /// Opens the device's queue and submits a fetch for each tag. `token` is the base reactor token, to which
     /// the tag is added.
-    pub(super) fn open(index: u32, mark: u64, token: u64, reactor: &mut Reactor) -> Result<Self, UblkError> {
+    pub(super) fn open(
+        index: u32,
+        mark: u64,
+        sector_size: u32,
+        token: u64,
+        reactor: &mut Reactor,
+    ) -> Result<Self, UblkError> {
         let queue = Queue::open(index, mark)?;
         let system = |source| UblkError::System {
             action: "use",
@@ -56,6 +63,7 @@ impl Ublk {
         Ok(Self {
             fd,
             queue,
+            sector_size,
             token,
             waiting: VecDeque::new(),
             aborted: 0,
@@ -113,7 +121,7 @@ impl Ublk {
         let done = |request, reply_kind| Incoming::Request(Requester::Ublk { tag, reply_kind }, request);
         // A flush has no byte range.
         let has_range = fetched.operation != Operation::Flush;
-        if has_range && (!fetched.offset.is_multiple_of(SECTOR) || !fetched.len.is_multiple_of(SECTOR)) {
+        if has_range && !range.is_aligned_to(self.sector_size.into()) {
             self.commit(tag, INVALID, reactor);
             return Incoming::Nothing;
         }

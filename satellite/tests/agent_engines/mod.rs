@@ -200,7 +200,7 @@ impl Devices for FakeDevices {
         Ok(reader.into())
     }
 
-    fn attach(&self, _: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError> {
+    fn attach(&self, _: VolumeId, name: &str, _: u32, read_only: bool) -> Result<PathBuf, DeviceError> {
         self.record("attach");
         *self.found.lock().unwrap() = Some(ExistingDevice::Loop { read_only });
         Ok(Path::new("/dev/stor").join(name))

@@ -28,6 +28,11 @@ pub fn configurations() -> String {
 /// The rules that the model does not cover: id, description and reason.
 pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
     (
+        "R17",
+        "a partial write holds its lock from its read to its write",
+        "The model writes its one block as a whole. The simulation checks parts of blocks",
+    ),
+    (
         "S2",
         "a snapshot replica is created from an idle disk",
         "Creating it is one step in the model, and S1 and R4 already exclude writes in flight on the disk",

@@ -12,7 +12,7 @@ use stor_tests::{process, skip, wait};
 const KILLS: usize = 3;
 
 /// Kills the engine and waits for the next one.
-fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+pub(super) fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     let before = (volume.engine(CLIENT)?, volume.attachment(CLIENT)?);
     process::kill(before.0, &cluster.dir())?;
     wait::that(wait::LONG, "the next engine is serving", || {

@@ -33,6 +33,7 @@ mod resize;
 mod resync;
 mod rollback;
 mod scrub;
+mod sectors;
 mod sharing;
 mod stalls;
 mod stopping;

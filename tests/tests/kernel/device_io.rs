@@ -36,6 +36,30 @@ pub(crate) fn check_failure_zeroing_and_read_only(driver: Driver, cluster: &Clus
     driver.detach_and_verify(volume, &device)
 }
 
+/// Checks the block sizes of a device with 512-byte sectors, and that a write of one sector keeps the others.
+pub(crate) fn check_small_sectors(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
+    let volume = Volume::create_with(cluster, "small", SIZE, &NODES, |request| {
+        request.sector_size = Some(512);
+    })?;
+    let attachment = volume.attach(CLIENT, driver.transport(), false)?;
+    let sizes = run_ok("blockdev", &["--getss", "--getpbsz", &attachment.device])?;
+    // The nbd driver has only one block size.
+    let expected = if driver.transport() == "nbd" {
+        "512\n512\n"
+    } else {
+        "512\n4096\n"
+    };
+    ensure!(sizes == expected, "logical and physical block size: {sizes:?}");
+    let mut device = volume.medium(&attachment)?.open()?;
+    device.write(0, &[1; 4096])?;
+    device.write(512, &[2; 512])?;
+    let mut read = [0; 1536];
+    device.read(0, &mut read)?;
+    ensure!(read == [[1; 512], [2; 512], [1; 512]].as_flattened(), "{read:?}");
+    drop(device);
+    volume.detach(CLIENT)
+}
+
 /// A failed attachment can be detached without force, although its engine rejects even the final flush of the
 /// device.
 fn failed_attachment_detaches_without_force(

@@ -137,7 +137,8 @@ fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<(
         run_ok("blkdiscard", &["--force", &device])?;
         let skip = format!("{}:0", 2 * GIB - (1 << 20));
         run_ok("cmp", &["-n", "1048576", "-i", &skip, &device, "/dev/zero"])?;
-        volume.detach(CLIENT)
+        volume.detach(CLIENT)?;
+        device_io::check_small_sectors(Driver::Nbd, cluster)
     })
 }
 

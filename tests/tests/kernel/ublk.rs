@@ -72,6 +72,9 @@ fn agent_crash_at_any_step_leaves_at_most_one_device() -> anyhow::Result<()> {
 fn engine_failure_zeroing_and_read_only_attach_are_handled() -> anyhow::Result<()> {
     Driver::Ublk.with(
         "ublk::engine_failure_zeroing_and_read_only_attach_are_handled",
-        |cluster| device_io::check_failure_zeroing_and_read_only(Driver::Ublk, cluster),
+        |cluster| {
+            device_io::check_small_sectors(Driver::Ublk, cluster)?;
+            device_io::check_failure_zeroing_and_read_only(Driver::Ublk, cluster)
+        },
     )
 }

@@ -43,6 +43,16 @@ pub(crate) fn first_failing_seed(
     found.into_iter().min().map(|(_, seed, failure)| (seed, failure))
 }
 
+/// Returns the first `count` seeds whose worlds use the rule of the mutation.
+pub(crate) fn seeds_for(mutation: Mutation, count: u64) -> impl Iterator<Item = u64> {
+    let unaligned = if mutation.rule() == "R17" {
+        simulation::WITH_UNALIGNED
+    } else {
+        0
+    };
+    (1..=count).map(move |seed| seed | unaligned)
+}
+
 /// Regenerates the mutation table.
 ///
 /// * `STOR_MUTATION_SEEDS`: number of seeds to try per mutation (default 2000).
@@ -67,7 +77,7 @@ fn make_the_table() {
     for mutation in Mutation::ALL.iter().filter(selected) {
         let started = std::time::Instant::now();
         let tests = failing(*mutation, &["invariants::", "formats::"]);
-        let seed = first_failing_seed(*mutation, 1..=seeds);
+        let seed = first_failing_seed(*mutation, seeds_for(*mutation, seeds));
         let elapsed = started.elapsed().as_secs();
         println!(
             "{} {}: {} tests, {seed:?} ({elapsed} s)",

@@ -279,5 +279,6 @@ fn by_simulation(mutation: Mutation, cell: &str) -> bool {
         .strip_prefix("seed ")
         .and_then(|rest| rest.split(':').next()?.parse::<u64>().ok());
     let Some(seed) = seed else { return false };
-    super::search::first_failing_seed(mutation, std::iter::once(seed).chain(1..400)).is_some()
+    let seeds = std::iter::once(seed).chain(super::search::seeds_for(mutation, 400));
+    super::search::first_failing_seed(mutation, seeds).is_some()
 }

@@ -8,6 +8,7 @@ use super::peer::{Link, Peer};
 use super::resync::full_source::NoSpaceRetry;
 use super::{Command, Engine, FailReason, IDLE_TICK, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE};
 use crate::bitmap::Bitmap;
+use crate::body::Payload;
 use crate::ids::{Loss, OpId, ReplicaId};
 use crate::time::Time;
 use crate::volume_row::EjectReason;
@@ -19,7 +20,7 @@ pub(super) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a replica that is smaller than the volume is reopened to learn its current size.
 const SIZE_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Reconnects closed links, drops unresponsive or slow ones, and sends keepalives on idle ones.
     pub(super) fn poll_links(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let replicas: Vec<ReplicaId> = self.peers.keys().copied().collect();

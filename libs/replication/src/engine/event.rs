@@ -15,7 +15,8 @@ use crate::wire::Header;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// A client I/O request. The driver checks that ranges are aligned and inside the volume.
+/// A client I/O request. The driver checks that ranges are inside the volume and aligned to its logical
+/// sector size. Request IDs are below 2^62.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request<P> {
     /// Reads a range.
@@ -161,7 +162,7 @@ pub enum IoError {
     /// A newer engine serves the volume, or this engine's attachment ended. The outcome of a write is
     /// unknown.
     Fenced,
-    /// No replica could read the range.
+    /// No replica could read the range, or the rest of a sector that a write covers only in part.
     Media,
     /// Acknowledged writes were lost. The device is unusable until the volume is attached again.
     Failed,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer::{Link, Peer};
 use super::{Engine, KEEPALIVE_TIMEOUT, Phase};
+use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::time::Time;
 use crate::volume_row::EjectReason;
@@ -64,7 +65,7 @@ impl Latency {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Returns the replicas that currently have a fault.
     pub fn replica_faults(&self, now: Time) -> Vec<(ReplicaId, ReplicaFault)> {
         if !self.phase_serves() && !matches!(self.phase, Phase::Starting { .. }) {

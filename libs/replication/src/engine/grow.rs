@@ -3,10 +3,11 @@
 
 use super::message::Purpose;
 use super::{Command, Engine};
+use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Handles a volume row whose size has increased.
     //= docs/dev/replication.md#G3
     pub(super) fn grow(&mut self, now: Time, out: &mut Vec<Command<P>>) {

@@ -6,7 +6,7 @@ use super::peer::Link;
 use super::resync::full_source::NoSpaceRetry;
 use super::{Command, Engine, LinkId};
 use crate::authorization::AttachTokenRejection;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::ids::{CacheId, ConfigSeq, IoId, Milestone, OpId, ReplicaId};
 use crate::time::{LEASE, LEASE_MARGIN, Time};
 use crate::volume_row::EjectReason;
@@ -81,7 +81,7 @@ impl<P> Message<P> {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Sends a message. If the replica is not open, client I/O and copy requests are kept until its next
     /// promise, and other messages are dropped.
     pub(super) fn send(

@@ -40,12 +40,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::bitmap::Bitmap;
+use crate::body::Payload;
 use crate::ids::{Epoch, IoId, OpId, ReplicaId, VolumeId};
 use crate::time::Time;
 use crate::volume_row::VolumeRow;
 use io::Io;
 use io::dirty_regions::DirtyTracker;
 use io::locks::Locks;
+use io::unaligned::Splits;
 use membership::rollback_detection::Milestones;
 use peer::Peer;
 use resync::copy::CopyJob;
@@ -136,6 +138,8 @@ pub struct Engine<P> {
     /// The time since which the removal of the last authoritative replica has been deferred (R8).
     removal_deferred_since: Option<Time>,
     ios: BTreeMap<IoId, Io<P>>,
+    /// The unaligned client requests. Their parts are in `ios`.
+    splits: Splits<P>,
     /// Requests that arrived before the engine was active.
     backlog: VecDeque<IoId>,
     /// Reads and flushes that wait for the repair of divergent blocks.
@@ -167,7 +171,7 @@ pub struct Engine<P> {
     reported_state: Option<State>,
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Creates an engine for the epoch of `start.row`. Send it an [`Event::Tick`] to start it.
     pub fn new(now: Time, start: Start) -> Self {
         let Start {
@@ -189,6 +193,7 @@ impl<P: Clone> Engine<P> {
             propose_after: None,
             removal_deferred_since: None,
             ios: BTreeMap::new(),
+            splits: Splits::default(),
             backlog: VecDeque::new(),
             awaiting_repair: VecDeque::new(),
             awaiting_leases: Vec::new(),
@@ -238,7 +243,7 @@ impl<P: Clone> Engine<P> {
         self.peers.iter().map(|(id, peer)| (*id, peer.counters)).collect()
     }
 
-    /// Returns the number of incomplete client requests.
+    /// Returns the number of incomplete client requests. Each part of an unaligned request counts as one.
     pub fn in_flight(&self) -> usize {
         self.incomplete_ios().count()
     }
@@ -298,6 +303,7 @@ impl<P: Clone> Engine<P> {
                 self.remove_unreachable(now, out);
                 self.start_when_ready(now, out);
                 self.poll_repairs(now, out);
+                self.poll_partial_writes(now, out);
                 self.clear_loss_markers(now, out);
                 self.poll_resyncs(now, out);
                 self.poll_milestones(now, out);
@@ -340,10 +346,12 @@ impl<P: Clone> Engine<P> {
     }
 }
 
+/// The first ID of the parts of unaligned requests. The parts count as client requests.
+const FIRST_PART_IO: u64 = 1 << 62;
 /// The first ID of the engine's internal requests. Client request IDs are below it.
 pub const FIRST_INTERNAL_IO: u64 = 1 << 63;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     pub(super) fn phase_serves(&self) -> bool {
         matches!(self.phase, Phase::Active | Phase::Stopping { .. })
     }

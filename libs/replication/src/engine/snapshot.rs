@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::io::Io;
 use super::message::{Message, Purpose};
 use super::{Command, Engine, Phase};
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::ids::{IoId, ReplicaId, SnapshotId, View};
 use crate::time::Time;
 use crate::volume_row::{Change, SnapshotFailReason};
@@ -167,7 +167,7 @@ impl Snapshots {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Returns the snapshot in progress and its stage.
     pub fn snapshot(&self) -> Option<(SnapshotId, SnapshotStage)> {
         let attempt = self.snapshots.attempt.as_ref()?;

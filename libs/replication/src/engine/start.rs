@@ -4,6 +4,7 @@
 use super::message::{Message, Purpose};
 use super::{Command, Engine, FailReason, Phase};
 use crate::bitmap::Bitmap;
+use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::range::{BLOCK, REGION};
 use crate::time::Time;
@@ -11,7 +12,7 @@ use crate::volume_row::SyncState;
 use crate::wire::payloads::Info;
 use crate::wire::{DIRTY_MAP, Kind};
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     pub(super) fn regions(&self) -> u64 {
         self.row.size.div_ceil(REGION)
     }

@@ -3,11 +3,12 @@
 use super::io::locks::Locks;
 use super::message::{Message, Purpose};
 use super::{Command, Engine, FailReason, IoError, Phase, STOP_DEADLINE};
+use crate::body::Payload;
 use crate::ids::{IoId, ReplicaId};
 use crate::time::Time;
 use crate::wire::Kind;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Starts a clean shutdown: reject new requests, flush, clear the dirty regions, and release the leases.
     pub(super) fn begin_stop(&mut self, now: Time) {
         match self.phase {
@@ -94,10 +95,7 @@ impl<P: Clone> Engine<P> {
         let incomplete: Vec<IoId> = self.incomplete_ios().collect();
         self.ios.clear();
         for io in incomplete {
-            out.push(Command::Complete {
-                io,
-                result: Err(error),
-            });
+            self.complete(io, Err(error), out);
         }
         self.backlog.clear();
         self.awaiting_repair.clear();

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use super::peer::{Link, Peer};
 use super::{Engine, Phase, START_GRACE};
+use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Describes which replicas the engine waits for before it can serve, and for how long at most. Returns
     /// `None` after startup, and when it waits for no replica.
     pub fn wait_reason(&self, now: Time) -> Option<String> {

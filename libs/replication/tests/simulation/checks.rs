@@ -6,6 +6,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{EjectReason, SyncState};
 
 use super::disk::{BLOCK, Data, Disk};
+use super::unaligned::{block_of, value_of};
 use super::world::{SECOND, SIZE, World};
 
 impl World {
@@ -89,7 +90,7 @@ impl World {
         content: u64,
     ) -> Result<(), String> {
         let result = self.oracle.read(started, at, block, content);
-        if result.is_err() && self.last_loss_seq > 0 && self.ever_bad.contains_key(&block) {
+        if result.is_err() && self.last_loss_seq > 0 && self.ever_bad.contains_key(&block_of(block)) {
             return self.oracle.check_crash_survivor(block, content);
         }
         result
@@ -100,10 +101,8 @@ impl World {
         let (Request::Write { range, .. } | Request::Zero { range, .. }) = request else {
             return;
         };
-        for block in range
-            .units(BLOCK)
-            .filter(|block| self.ever_bad.contains_key(block))
-        {
+        let whole_blocks = range.offset.div_ceil(BLOCK)..range.end() / BLOCK;
+        for block in whole_blocks.filter(|block| self.ever_bad.contains_key(block)) {
             let mut disks = self.nodes.iter().filter_map(|node| node.store.as_ref());
             if !disks.any(|(_, disk)| disk.bad.contains(&block)) {
                 self.rewritten.entry(block).or_insert(at);
@@ -149,8 +148,8 @@ impl World {
         }
         let has_current = |node: usize, block: u64| {
             let (_, disk) = self.nodes[node].store.as_ref().unwrap();
-            let content = disk.block(usize::try_from(block).unwrap());
-            self.oracle.may_be_read(now, block, content)
+            let content = disk.block(usize::try_from(block_of(block)).unwrap());
+            self.oracle.may_be_read(now, block, value_of(block, content))
         };
         let mut violation = None;
         for (replica, reason) in removed {
@@ -163,7 +162,7 @@ impl World {
                 continue;
             }
             let touched = self.oracle.touched().into_iter();
-            let mut readable = touched.filter(|block| !self.ever_bad.contains_key(block));
+            let mut readable = touched.filter(|block| !self.ever_bad.contains_key(&block_of(*block)));
             let last = readable.find(|block| {
                 has_current(node, *block) && !remaining.iter().any(|other| has_current(*other, *block))
             });
@@ -190,8 +189,9 @@ impl World {
             .collect();
         let check_versions = |node: usize, block: u64| {
             let (_, disk) = self.nodes[node].store.as_ref().unwrap();
-            let mut versions = disk.blocks.versions(usize::try_from(block).unwrap());
-            versions.find_map(|content| self.oracle.check_crash_survivor(block, content).err())
+            let versions = disk.blocks.versions(usize::try_from(block_of(block)).unwrap());
+            let mut values = versions.map(|content| value_of(block, content));
+            values.find_map(|content| self.oracle.check_crash_survivor(block, content).err())
         };
         let mut pairs = blocks
             .iter()

@@ -1,7 +1,6 @@
 //! Simulated engine processes: the driver around each engine, and the clients that submit I/O to it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use stor_replication::body::Body;
 use stor_replication::engine::{self, Command, Engine, FailReason, IoError, Request, Start, State};
@@ -13,6 +12,7 @@ use stor_replication::wire::{Kind, flags};
 
 use super::disk::{BLOCK, Data};
 use super::targeted_faults::Trigger;
+use super::unaligned::block_of;
 use super::world::{Client, Dir, EngineProcess, MS, Op, SECOND, SIZE, SimEvent, Victim, World};
 
 impl World {
@@ -230,6 +230,11 @@ impl World {
                     }
                     return;
                 };
+                if matches!(header.kind, Kind::Read | Kind::Write | Kind::Zero | Kind::Extents)
+                    && !header.range().is_aligned()
+                {
+                    return self.violate(format!("e{epoch}: sent an unaligned request: {header:?}"));
+                }
                 let body = match body {
                     Body::Data(data) => Body::Data(Data {
                         epoch,
@@ -294,8 +299,11 @@ impl World {
         }
         match (&done.request, result) {
             (_, Err(IoError::Fenced | IoError::Failed)) => {}
-            (Request::Read(range), Err(IoError::Media)) => {
-                // Repairs work on whole 64 KiB blocks, so an unreadable neighbour can fail this read.
+            (
+                Request::Read(range) | Request::Write { range, .. } | Request::Zero { range, .. },
+                Err(IoError::Media),
+            ) if !range.is_aligned() || matches!(done.request, Request::Read(_)) => {
+                // Repairs work on whole 64 KiB blocks, so an unreadable neighbour can fail this request.
                 let mut near = range.units(16 * BLOCK).flat_map(|of| of * 16..(of + 1) * 16);
                 if !near.any(|block| self.ever_bad.contains_key(&block)) {
                     self.violate(format!(
@@ -304,28 +312,26 @@ impl World {
                 }
             }
             (_, Err(IoError::Media)) => {
-                self.violate(format!("op {op}: media error for a request that is not a read"));
+                self.violate(format!("op {op}: media error for a request that reads nothing"));
             }
             (Request::Extents(_), Ok(_)) => {
                 self.violate(format!("op {op}: an extent query completed without extents"));
             }
             (Request::Read(range), Ok(data)) => {
-                let blocks = data.map(|data| data.blocks).unwrap_or_default();
-                if blocks.len() as u64 != range.len / BLOCK {
-                    return self.violate(format!(
-                        "op {op}: a read of {range} returned {} blocks",
-                        blocks.len()
-                    ));
-                }
-                for (block, content) in range.units(BLOCK).zip(blocks.iter()) {
-                    if let Err(violation) = self.check_read(done.started, at, block, *content) {
+                let Some(values) = data.and_then(|data| self.unaligned.values(*range, &data)) else {
+                    return self.violate(format!("op {op}: a read of {range} returned the wrong length"));
+                };
+                for (key, value) in values {
+                    if let Err(violation) = self.check_read(done.started, at, key, value) {
                         return self.violate(format!("op {op}, epoch {epoch}: {violation}"));
                     }
                 }
             }
-            (Request::Write { fua, .. } | Request::Zero { fua, .. }, Ok(_)) => {
+            (Request::Write { range, fua, .. } | Request::Zero { range, fua, .. }, Ok(_)) => {
                 self.incomplete_writes.remove(&op);
-                let epoch_is_current = epoch >= self.promised;
+                // Replicas may have acknowledged one part of a split write long before the last part.
+                let is_split = !range.is_aligned() && range.widened().len > BLOCK;
+                let epoch_is_current = epoch >= self.promised && !is_split;
                 self.oracle.write_ends(at, op, *fua, epoch_is_current);
                 self.record_rewritten_bad_blocks(at, &done.request);
             }
@@ -339,7 +345,13 @@ impl World {
                     .min();
                 let oldest = oldest_pending.unwrap_or(at).min(done.started);
                 let (bad, last_loss) = (&self.ever_bad, self.last_loss_seq);
-                let lost = |block: u64| if bad.contains_key(&block) { last_loss } else { 0 };
+                let lost = |block: u64| {
+                    if bad.contains_key(&block_of(block)) {
+                        last_loss
+                    } else {
+                        0
+                    }
+                };
                 let flushed = self.oracle.flushed(done.started, oldest, lost);
                 self.check_flushed(&flushed);
                 let durable = |rewritten_at: &u64| *rewritten_at < done.started;
@@ -385,8 +397,8 @@ impl World {
         for extent in extents {
             let range = ByteRange::new(next, u64::from(extent.length));
             next = range.end();
-            let blocks = range.units(BLOCK).filter(|_| extent.hole);
-            for block in blocks {
+            let blocks = self.unaligned.keys(range).filter(|_| extent.hole);
+            for (block, _) in blocks.collect::<Vec<_>>() {
                 if let Err(violation) = self.check_read(done.started, at, block, 0) {
                     return self.violate(format!(
                         "op {op}, epoch {epoch}: hole at block {block}: {violation}"
@@ -521,22 +533,16 @@ impl World {
             _ => self.rng.between(1, 3),
         };
         let first = (hot + self.rng.below(6)).min(SIZE / BLOCK - len);
-        let range = ByteRange::new(first * BLOCK, len * BLOCK);
+        let range = self.unaligned.shorten(ByteRange::new(first * BLOCK, len * BLOCK));
         let fua = self.rng.chance(10);
         let request = match self.rng.below(100) {
             0..40 => Request::Read(range),
             40..45 => Request::Extents(range),
-            45..85 => {
-                let blocks: Arc<[u64]> = (0..len).map(|_| op).collect();
-                Request::Write {
-                    range,
-                    data: Data {
-                        epoch: Epoch(0),
-                        blocks,
-                    },
-                    fua,
-                }
-            }
+            45..85 => Request::Write {
+                range,
+                data: Data::filled(op, range.len),
+                fua,
+            },
             85..89 => Request::Zero {
                 range,
                 discard: self.rng.chance(50),
@@ -551,8 +557,9 @@ impl World {
             } else {
                 op
             };
+            let keys = self.unaligned.keys(range).map(|(key, _)| key).collect();
             self.oracle
-                .write_begins(started, op, content, range.units(BLOCK), epoch < self.serving);
+                .write_begins(started, op, content, keys, epoch < self.serving);
             self.incomplete_writes.insert(op, epoch);
         }
         self.clients.get_mut(&client).unwrap().ops.insert(

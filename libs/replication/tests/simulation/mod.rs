@@ -6,7 +6,8 @@
 //! recover, serve I/O, and shut down cleanly.
 //!
 //! Two fifths of the seeds also run scrubs, and finally corrupt blocks that another scrub has to repair. A
-//! third of the seeds create snapshots. Adding 2^40 to a seed gives the same world with snapshots.
+//! third of the seeds create snapshots. Adding 2^40 to a seed gives the same world with snapshots. Adding
+//! 2^41 gives it with unaligned requests, and every run repeats a fifth of its seeds in that way.
 //!
 //! `STOR_SIM_SEEDS=n` runs n seeds starting at `STOR_SIM_FIRST` (default: 2000 seeds starting at 1, in four
 //! tests). The tests in `quick` run the first 300 of them. `night` runs many seeds and collects the failures.
@@ -42,6 +43,7 @@ mod snapshots;
 mod sweep;
 mod targeted_faults;
 mod trace;
+mod unaligned;
 mod world;
 
 use std::cell::Cell;
@@ -49,6 +51,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
+pub(crate) use world::WITH_UNALIGNED;
 use world::{SECOND, World};
 
 /// Maximum number of trace lines that are kept.
@@ -63,6 +66,9 @@ const SHARDS: u64 = 4;
 const FULL_SEEDS: u64 = 2000;
 /// Number of seeds in a quick run, in addition to the regression seeds.
 const QUICK_SEEDS: u64 = 300;
+
+/// One in this many seeds is repeated with unaligned requests.
+const UNALIGNED_SHARE: u64 = 5;
 
 /// The result of simulating one seed.
 pub(crate) struct Outcome {
@@ -160,6 +166,8 @@ fn scenario(world: &mut World) -> bool {
     world.heal();
     run_until(world, 3 * SECOND, |_| false);
     world.io_paused = true;
+    // A partial write would copy the corruption that a scrub has to find to the other replicas.
+    world.unaligned.stop();
     let mut steps = 0;
     let recovered = run_until(world, 2700 * SECOND, |world| {
         steps += 1;
@@ -359,6 +367,7 @@ fn shard(index: u64, count: u64) {
     let first = env_number("STOR_SIM_FIRST").unwrap_or(1);
     let totals = Totals::default();
     let seeds = seeds_of(SEEDS).into_iter().chain(first..first + count);
+    let seeds = seeds.chain((first..first + count / UNALIGNED_SHARE).map(|seed| seed | WITH_UNALIGNED));
     for (_, seed) in (0..).zip(seeds).filter(|(at, _)| at % SHARDS == index) {
         totals.run(seed);
         if totals.failed.lock().unwrap().len() >= 10 {
@@ -445,6 +454,9 @@ fn night() {
                         return;
                     }
                     totals.run(seed);
+                    if seed < first + count / UNALIGNED_SHARE && seed & WITH_UNALIGNED == 0 {
+                        totals.run(seed | WITH_UNALIGNED);
+                    }
                     let done = totals.seeds.load(Ordering::Relaxed);
                     if done.is_multiple_of(5000) {
                         println!("# {done} seeds");

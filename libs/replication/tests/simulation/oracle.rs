@@ -7,6 +7,9 @@
 //! that returned it. One check therefore covers both monotonic reads and the visibility of acknowledged
 //! writes.
 //!
+//! In a block that gets unaligned requests, each logical sector is a register of its own. `block` is then the
+//! key of that sector (see [`super::unaligned`]).
+//!
 //! If an engine is superseded before it completes a write, the write has taken effect by then or never will.
 //! After all in-sync replicas have lost their write caches, unflushed writes become indeterminate again, but
 //! only for a new client.
@@ -85,11 +88,11 @@ impl Oracle {
         at: u64,
         write: u64,
         content: u64,
-        blocks: std::ops::Range<u64>,
+        blocks: Vec<u64>,
         superseded: bool,
     ) {
-        for block in blocks.clone() {
-            self.block(block).push(Value {
+        for block in &blocks {
+            self.block(*block).push(Value {
                 write,
                 content,
                 started: at,
@@ -104,7 +107,7 @@ impl Oracle {
                 superseded,
             });
         }
-        self.writes.insert(write, blocks.collect());
+        self.writes.insert(write, blocks);
     }
 
     /// Records the completion of a write. `epoch_is_current` is true if no replica had fenced the engine.

@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stor_replication::engine::{self, SnapshotTask};
 use stor_replication::ids::{ReplicaId, SnapshotId};
+use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, SnapshotError, SnapshotProgress};
 use stor_replication::volume_row::{Change, Rejection};
 use uuid::Uuid;
 
 use super::disk::Running;
 use super::snapshot_rebuilds::Rebuilds;
-use super::world::{MS, SECOND, World};
+use super::unaligned::{block_of, value_of};
+use super::world::{MS, SECOND, SIZE, World};
 
 /// Time after which a pending snapshot request is cancelled.
 const SNAPSHOT_TIMEOUT: u64 = 30 * SECOND;
@@ -165,8 +167,10 @@ impl World {
         let Some(content) = copy.map(<[u64]>::to_vec) else {
             return self.violate(format!("snapshot {snapshot} is ready, but no replica has it"));
         };
-        for (block, content) in (0..).zip(&content) {
-            if let Err(violation) = self.check_read(started, at, block, *content) {
+        let keys: Vec<_> = self.unaligned.keys(ByteRange::new(0, SIZE)).collect();
+        for (key, _) in keys {
+            let value = value_of(key, content[block_of(key) as usize]);
+            if let Err(violation) = self.check_read(started, at, key, value) {
                 return self.violate(format!("snapshot {snapshot} of {members:?}: {violation}"));
             }
         }

@@ -7,11 +7,12 @@
 
 use super::faults::Plan;
 use super::rng::Rng;
+use super::unaligned::Unaligned;
 use super::world::{MS, SECOND, ScheduledCrash, SimEvent, Victim, World};
 use super::{env_number, run_world};
 
 /// Creates a short run: startup, writes, and a replica that leaves and rejoins. Seeds above 4 also create
-/// snapshots continuously.
+/// snapshots continuously, and seed 7 submits unaligned requests.
 fn short_run(seed: u64, crash: ScheduledCrash, trace: bool) -> World {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::without_faults(&mut rng);
@@ -21,6 +22,9 @@ fn short_run(seed: u64, crash: ScheduledCrash, trace: bool) -> World {
     plan.length = 3 * SECOND;
     plan.snapshots = if seed > 4 { 100 } else { 0 };
     let mut world = World::with(rng, plan, trace);
+    if seed == 7 {
+        world.unaligned = Unaligned::new(seed, &world.plan.hot);
+    }
     world.scheduled_crash = Some(crash);
     world.after(SECOND, SimEvent::Kill(1, 900 * MS));
     world
@@ -29,7 +33,7 @@ fn short_run(seed: u64, crash: ScheduledCrash, trace: bool) -> World {
 fn sweep(victim: Victim, first: u64) {
     let stride = env_number("STOR_SIM_STRIDE").unwrap_or(10).max(1);
     let mut runs = 0;
-    for seed in 1..=6 {
+    for seed in 1..=7 {
         let count = |after| {
             let mut world = short_run(
                 seed,

@@ -3,6 +3,7 @@
 use stor_replication::body::Body;
 use stor_replication::engine;
 use stor_replication::extents::Extent;
+use stor_replication::range::ByteRange;
 use stor_replication::replica;
 use stor_replication::wire::Header;
 
@@ -95,21 +96,19 @@ pub(crate) fn replica_command(command: &replica::Command<Data>) -> String {
 
 pub(crate) fn request(request: &engine::Request<Data>) -> String {
     match request {
-        engine::Request::Read(range) => format!("read {}+{}", range.offset / 4096, range.len / 4096),
+        engine::Request::Read(range) => format!("read {}", blocks(*range)),
         engine::Request::Write { range, data, fua } => {
-            format!(
-                "write {}+{} = {} fua {fua}",
-                range.offset / 4096,
-                range.len / 4096,
-                data.blocks[0]
-            )
+            format!("write {} = {} fua {fua}", blocks(*range), data.blocks[0])
         }
-        engine::Request::Zero { range, fua, .. } => {
-            format!("zero {}+{} fua {fua}", range.offset / 4096, range.len / 4096)
-        }
-        engine::Request::Extents(range) => format!("extents {}+{}", range.offset / 4096, range.len / 4096),
+        engine::Request::Zero { range, fua, .. } => format!("zero {} fua {fua}", blocks(*range)),
+        engine::Request::Extents(range) => format!("extents {}", blocks(*range)),
         engine::Request::Flush => "flush".into(),
     }
+}
+
+/// Formats a range in blocks, with fractions if it is unaligned.
+fn blocks(range: ByteRange) -> String {
+    format!("{}+{}", range.offset as f64 / 4096.0, range.len as f64 / 4096.0)
 }
 
 pub(crate) fn engine_event(event: &engine::Event<Data>) -> String {

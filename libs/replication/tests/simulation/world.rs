@@ -23,6 +23,7 @@ use super::rng::Rng;
 use super::rollbacks::Rollbacks;
 use super::scrubs::Scrubs;
 use super::snapshots::Snapshots;
+use super::unaligned::Unaligned;
 
 pub(crate) const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 pub(crate) const LINEAGE: Lineage = Lineage(Uuid::from_u128(11));
@@ -36,6 +37,8 @@ pub(crate) const MS: u64 = 1000;
 pub(crate) const SECOND: u64 = 1000 * MS;
 /// Seed bit that enables snapshots. The world is otherwise that of the seed without this bit.
 pub(crate) const WITH_SNAPSHOTS: u64 = 1 << 40;
+/// Seed bit that enables unaligned requests.
+pub(crate) const WITH_UNALIGNED: u64 = 1 << 41;
 /// Step limit of a run. It is far above what any seed needs, so reaching it indicates a livelock.
 const MAX_STEPS: u64 = 30_000_000;
 
@@ -249,6 +252,7 @@ pub(crate) struct World {
     pub(crate) snapshots: Snapshots,
     pub(crate) scrubs: Scrubs,
     pub(crate) rollbacks: Rollbacks,
+    pub(crate) unaligned: Unaligned,
     /// The incomplete writes, each with the epoch of the engine that handles it.
     pub(crate) incomplete_writes: BTreeMap<u64, Epoch>,
     /// The highest epoch that has completed a client request.
@@ -310,6 +314,7 @@ impl World {
 
     /// Creates the world of a seed, with `list` as the list of regression seeds.
     pub(crate) fn with_seed_list(seed: u64, trace: bool, list: &str) -> Self {
+        let (unaligned, seed) = (seed & WITH_UNALIGNED != 0, seed & !WITH_UNALIGNED);
         let number = seed & !WITH_SNAPSHOTS;
         let mut rng = Rng::new(number);
         let mut plan = Plan::new(&mut rng);
@@ -319,6 +324,9 @@ impl World {
         }
         let mut world = Self::with(rng, plan, trace);
         world.snapshots = Snapshots::new(seed);
+        if unaligned {
+            world.unaligned = Unaligned::new(seed, &world.plan.hot);
+        }
         let mut removal_rng = Rng::new(seed ^ 0x006c_6561_7665);
         if removal_rng.chance(25) && !legacy {
             world.removals = Some((removal_rng.log_uniform(100 * MS, 20 * SECOND), removal_rng));
@@ -415,6 +423,7 @@ impl World {
             snapshots: Snapshots::default(),
             scrubs: Scrubs::new(0, false),
             rollbacks: Rollbacks::new(0, false),
+            unaligned: Unaligned::default(),
             incomplete_writes: BTreeMap::new(),
             acking: Epoch(0),
             serving: Epoch(0),

@@ -158,8 +158,11 @@ pub struct NewDevice {
     pub owner_tag: u64,
     /// The device's size in bytes.
     pub size: u64,
-    /// The block size in bytes. It must be a power of two.
-    pub block_size: u32,
+    /// The smallest unit of a request in bytes. It must be a power of two.
+    pub logical_block_size: u32,
+    /// The smallest unit that is written without reading it first, and that a discard frees. It must be a
+    /// power of two.
+    pub physical_block_size: u32,
     /// Makes the device read-only.
     pub read_only: bool,
 }
@@ -318,19 +321,19 @@ impl Control {
     }
 
     fn set_parameters(&mut self, index: u32, new: &NewDevice) -> Result<(), UblkError> {
-        let shift = u8::try_from(new.block_size.trailing_zeros()).unwrap_or(u8::MAX);
+        let shift = |bytes: u32| u8::try_from(bytes.trailing_zeros()).unwrap_or(u8::MAX);
         let sectors = |bytes: u32| bytes / 512;
         let parameters = Parameters {
             length: SIZE_OF_PARAMETERS,
             kinds: KIND_BASIC | KIND_DISCARD,
             attributes: VOLATILE_CACHE | FUA | if new.read_only { READ_ONLY } else { 0 },
-            logical_shift: shift,
-            physical_shift: shift,
-            optimal_shift: shift,
-            minimal_shift: shift,
+            logical_shift: shift(new.logical_block_size),
+            physical_shift: shift(new.physical_block_size),
+            optimal_shift: shift(new.physical_block_size),
+            minimal_shift: shift(new.physical_block_size),
             max_sectors: sectors(MAX_REQUEST),
             sectors: new.size / KERNEL_SECTOR,
-            discard_granularity: new.block_size,
+            discard_granularity: new.physical_block_size,
             max_discard: sectors(MAX_DISCARD),
             max_zeroes: sectors(MAX_ZEROES),
             discard_segments: 1,

@@ -271,6 +271,7 @@ impl VolumeTask {
             addresses: volume.addresses.clone(),
             transport,
             read_only: engine.read_only,
+            sector_size: engine.sector_size,
             limits: engine.limits,
             snapshot: engine.snapshot,
             scrub: engine.scrub,

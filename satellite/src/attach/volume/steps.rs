@@ -8,6 +8,7 @@ use super::super::device::{DeviceSpec, Teardown};
 use super::{DeviceDone, VolumeTask};
 use crate::attach::next_step::Step;
 use crate::desired::TransportKind;
+use crate::engine_control::DEFAULT_SECTOR_SIZE;
 use crate::failpoint;
 
 impl VolumeTask {
@@ -98,6 +99,12 @@ impl VolumeTask {
         self.engine.as_ref().map(|engine| engine.transport)
     }
 
+    fn sector_size(&self) -> u32 {
+        self.engine
+            .as_ref()
+            .map_or(DEFAULT_SECTOR_SIZE, |engine| engine.sector_size)
+    }
+
     /// Builds the spec of the nbd or ublk device.
     fn device_spec(&self, transport: TransportKind) -> DeviceSpec {
         DeviceSpec {
@@ -105,6 +112,7 @@ impl VolumeTask {
             engine: self.running.as_ref().map_or(0, |running| running.process.pid()),
             name: self.name(),
             size: self.latest.as_ref().map_or(0, |volume| volume.row.size),
+            sector_size: self.sector_size(),
             read_only: self.engine.as_ref().is_some_and(|engine| engine.read_only),
         }
     }
@@ -121,10 +129,10 @@ impl VolumeTask {
             });
             return;
         }
-        let name = self.name();
+        let (name, sector_size) = (self.name(), self.sector_size());
         let read_only = self.engine.as_ref().is_some_and(|engine| engine.read_only);
         self.run_device_operation(now, move |devices| {
-            let attached = devices.attach(volume, &name, read_only);
+            let attached = devices.attach(volume, &name, sector_size, read_only);
             failpoint::point("device-connected");
             DeviceDone::Attached(attached, read_only)
         });

@@ -16,7 +16,7 @@ use stor_replication::body::Body;
 use stor_replication::engine::{IoError, Request, State};
 use stor_replication::extents::{self, Extent, MAX_RANGE};
 use stor_replication::ids::{OpId, ReplicaId, View};
-use stor_replication::range::{ByteRange, SECTOR};
+use stor_replication::range::ByteRange;
 use stor_replication::time::Time;
 use stor_replication::wire::{Header, Kind, Status, flags};
 
@@ -358,7 +358,7 @@ impl EventLoop {
             );
         }
         let range = header.range();
-        let aligned = range.offset.is_multiple_of(SECTOR) && range.len.is_multiple_of(SECTOR);
+        let aligned = range.is_aligned_to(self.config.sector_size.into());
         let range_valid = header.kind == Kind::Flush || (aligned && range.len > 0 && range.end() <= size);
         let io_request = request(&header, range, body).filter(|_| range_valid);
         // A secondary may learn of a resize before this engine does. It is disconnected and retries.

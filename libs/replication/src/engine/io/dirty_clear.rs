@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::message::{Message, Purpose};
 use crate::engine::{Command, Engine, Phase};
 use crate::ids::ReplicaId;
@@ -13,7 +13,7 @@ use crate::wire::Kind;
 /// Interval between scans for clean regions. Limits the internal flushes of this module to one per second.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(1);
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     //= docs/dev/replication.md#R7
     pub(in crate::engine) fn poll_dirty_regions(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.phase != Phase::Active || self.tracker.is_empty() || now < self.clean_at {

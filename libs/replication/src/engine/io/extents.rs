@@ -4,14 +4,14 @@
 //! allocation, but a hole on one reads as zeroes on all. Divergent blocks are always reported as data.
 
 use super::locks::Holder;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::{Command, Engine, Request};
 use crate::extents::{Extent, decode};
 use crate::ids::IoId;
 use crate::range::{BLOCK, ByteRange};
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Shortens the range to the prefix that is consistent on all in-sync replicas, and locks it. A range
     /// that starts in a divergent block is reported as data immediately.
     //= docs/dev/replication.md#R8

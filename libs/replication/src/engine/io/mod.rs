@@ -6,6 +6,8 @@ pub(super) mod dirty_regions;
 pub(super) mod extents;
 pub(super) mod locks;
 pub(super) mod read;
+mod read_modify_write;
+pub(super) mod unaligned;
 
 use std::collections::BTreeSet;
 
@@ -13,7 +15,7 @@ use super::message::{Message, Purpose};
 use super::resync::Resync;
 use super::resync::copy::overlaps_divergent;
 use super::{Command, Engine, FIRST_INTERNAL_IO, IoError, Peer, Phase, Request};
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::extents::Extent;
 use crate::ids::{IoId, ReplicaId};
 use crate::range::{ByteRange, REGION};
@@ -46,6 +48,8 @@ pub(super) struct Io<P> {
     /// For a flush: the sequence number of the writes that it covers once all replicas have acknowledged it.
     seq: WriteSeq,
     pub(super) issued: bool,
+    /// A partial write holds its lock, but no replica that it may read its sector from is connected.
+    awaits_source: bool,
 }
 
 impl<P> Request<P> {
@@ -68,7 +72,7 @@ impl<P> Io<P> {
         writes && !(self.issued && self.acked & required == required)
     }
 
-    /// Returns the range that the request locks.
+    /// Returns the range of the request. It locks the sectors that this range overlaps.
     pub(super) fn range(&self) -> Option<ByteRange> {
         self.request.range()
     }
@@ -112,7 +116,7 @@ impl<P: Clone> Io<P> {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Accepts a client request.
     pub(super) fn submit(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
         match &request {
@@ -127,6 +131,14 @@ impl<P: Clone> Engine<P> {
             Request::Flush => self.counters.flushes += 1,
             Request::Extents(_) => {}
         }
+        match request.range().filter(|range| !range.is_aligned()) {
+            Some(range) => self.accept_unaligned(now, io, range, &request, out),
+            None => self.accept(now, io, request, out),
+        }
+    }
+
+    /// Starts, queues or rejects an aligned request or a partial write, depending on the engine's phase.
+    fn accept(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
         let error = match self.phase {
             Phase::Starting { .. } => {
                 self.ios.insert(io, Io::new(now, request));
@@ -140,10 +152,7 @@ impl<P: Clone> Engine<P> {
             Phase::Failed(_) => Some(IoError::Failed),
         };
         if let Some(error) = error {
-            return out.push(Command::Complete {
-                io,
-                result: Err(error),
-            });
+            return self.complete(io, Err(error), out);
         }
         self.ios.insert(io, Io::new(now, request));
         self.begin(now, io, out);
@@ -194,7 +203,7 @@ impl<P: Clone> Engine<P> {
         if exclusive && self.snapshots.holds_writes() && !mutation!(SnapshotWithoutBarrier) {
             return self.snapshots.hold(io);
         }
-        if self.locks.acquire(Holder::Io(io), range, exclusive) {
+        if self.locks.acquire(Holder::Io(io), range.widened(), exclusive) {
             self.issue(now, io, out);
         }
     }
@@ -205,6 +214,9 @@ impl<P: Clone> Engine<P> {
         let Some(state) = self.ios.get_mut(&io) else {
             return;
         };
+        if state.is_partial_write() {
+            return self.read_sector(now, io, out);
+        }
         state.issued = true;
         let Some(message) = state.message() else {
             return self.issue_read(now, io, out);
@@ -332,6 +344,10 @@ impl<P: Clone> Engine<P> {
         if let Request::Extents(_) = state.request {
             return self.on_extents_response(now, io, &body, out);
         }
+        if state.is_partial_write() {
+            let Body::Data(old) = body else { return };
+            return self.merge_and_write(now, io, &old, out);
+        }
         if state.is_read() {
             let Body::Data(data) = body else { return };
             state.data = Some(data);
@@ -377,7 +393,7 @@ impl<P: Clone> Engine<P> {
         }
         state.completed = true;
         if io.0 < FIRST_INTERNAL_IO {
-            out.push(Command::Complete { io, result: Ok(None) });
+            self.complete(io, Ok(None), out);
         }
         self.retire_when_done(now, io, out);
     }
@@ -426,8 +442,8 @@ impl<P: Clone> Engine<P> {
         let extents = self.ios.get_mut(&io).and_then(|state| state.extents.take());
         match (extents, result) {
             _ if io.0 >= FIRST_INTERNAL_IO => self.needs_advance = true,
-            (Some(extents), Ok(_)) => out.push(Command::CompleteExtents { io, extents }),
-            (_, result) => out.push(Command::Complete { io, result }),
+            (Some(extents), Ok(_)) => self.complete_extents(io, extents, out),
+            (_, result) => self.complete(io, result, out),
         }
         self.retire(now, io, out);
     }
@@ -435,7 +451,7 @@ impl<P: Clone> Engine<P> {
     fn retire(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.remove(&io) else { return };
         if let Some(range) = state.range() {
-            if !state.is_read() {
+            if !state.is_read() && !state.is_partial_write() {
                 self.tracker.end(now, range);
             }
             self.unlock(now, Holder::Io(io), out);
@@ -538,6 +554,7 @@ impl<P> Io<P> {
             extents: None,
             seq: WriteSeq::default(),
             issued: false,
+            awaits_source: false,
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::locks::Holder;
 use super::{Io, data_message};
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::message::{Purpose, Sent};
 use crate::engine::resync::copy::overlaps_divergent;
 use crate::engine::{Command, Engine, IoError, Peer, Request};
@@ -12,7 +12,7 @@ use crate::range::ByteRange;
 use crate::time::{LEASE, Time};
 use crate::wire::Kind;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     //= docs/dev/replication.md#R13
     /// Sends a read to an in-sync replica: the local one if possible, otherwise the one with the fewest
     /// pending requests.
@@ -21,6 +21,7 @@ impl<P: Clone> Engine<P> {
         let (kind, range) = match state.request {
             Request::Read(range) => (Kind::Read, range),
             Request::Extents(range) => (Kind::Extents, range),
+            _ if state.is_partial_write() => return self.read_sector(now, io, out),
             Request::Write { .. } | Request::Zero { .. } | Request::Flush => return,
         };
         let failed = state.failed;
@@ -30,16 +31,7 @@ impl<P: Clone> Engine<P> {
             self.unlock(now, Holder::Io(io), out);
             return self.begin(now, io, out);
         }
-        let best = self
-            .peers
-            .iter()
-            .map(|(replica, peer)| (*replica, peer))
-            .filter(|(replica, peer)| {
-                self.is_in_sync(*replica) || (mutation!(SyncingRead) && peer.resync.is_some())
-            })
-            .filter(|(_, peer)| peer.is_open() && failed & peer.bit == 0)
-            .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
-            .map(|(replica, _)| replica);
+        let best = self.read_source(failed);
         self.renew_leases(now, out);
         match best {
             Some(replica) => {
@@ -54,6 +46,19 @@ impl<P: Clone> Engine<P> {
             }
             None => self.finish(now, io, Err(IoError::Media), out),
         }
+    }
+
+    /// Returns the connected in-sync replica to read from. `failed` is the mask of those that failed the read.
+    pub(super) fn read_source(&self, failed: u16) -> Option<ReplicaId> {
+        self.peers
+            .iter()
+            .map(|(replica, peer)| (*replica, peer))
+            .filter(|(replica, peer)| {
+                self.is_in_sync(*replica) || (mutation!(SyncingRead) && peer.resync.is_some())
+            })
+            .filter(|(_, peer)| peer.is_open() && failed & peer.bit == 0)
+            .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
+            .map(|(replica, _)| replica)
     }
 
     /// Issues the reads that found no connected replica. Called when an in-sync replica has reconnected.

@@ -10,7 +10,7 @@ use super::message::{Message, Purpose};
 use super::peer::Peer;
 use super::{Command, Engine, FailReason, PendingRemoval, Phase, Proposal, START_GRACE, UNREACHABLE_AFTER};
 use crate::authorization::AttachTokenRejection;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::ids::{ConfigSeq, Loss, Milestone, ReplicaId};
 use crate::time::Time;
 use crate::volume_row::{Change, EjectReason, Rejection, SyncState, VolumeRow};
@@ -22,7 +22,7 @@ const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A removal whose outcome is still unknown after this time is re-evaluated.
 const REMOVAL_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Drops the peers of replicas that were deleted from the row. Their mask bits will be reused, so no
     /// state may still refer to them.
     fn drop_peers(&mut self, now: Time, out: &mut Vec<Command<P>>) {
@@ -541,7 +541,7 @@ impl<P: Clone> Engine<P> {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     pub(super) fn is_in_sync(&self, replica: ReplicaId) -> bool {
         self.row
             .replicas

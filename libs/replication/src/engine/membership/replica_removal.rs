@@ -6,12 +6,13 @@
 //! operation. The removal also deletes the replica from the row. Until then it is a normal in-sync replica,
 //! for example when the others go offline.
 
+use crate::body::Payload;
 use crate::engine::{Command, Engine, Phase};
 use crate::ids::ReplicaId;
 use crate::time::Time;
 use crate::volume_row::EjectReason;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Proposes the removal of the replicas that are marked for it, if that is safe now.
     //= docs/dev/replication.md#G2
     pub(in crate::engine) fn remove_marked_replicas(&mut self, now: Time, out: &mut Vec<Command<P>>) {

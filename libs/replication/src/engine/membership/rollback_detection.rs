@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use crate::body::Payload;
 use crate::engine::io::dirty_regions::WriteSeq;
 use crate::engine::peer::Peer;
 use crate::engine::{Command, Engine, Phase};
@@ -41,7 +42,7 @@ pub(in crate::engine) struct Milestones {
     stopping: bool,
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Starts a pair when one is due, and sends the next milestone once every in-sync replica has stored the
     /// previous one.
     pub(in crate::engine) fn poll_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) {

@@ -3,7 +3,7 @@
 
 use super::Resync;
 use crate::bitmap::Bitmap;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::message::{Message, Purpose};
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
@@ -37,7 +37,7 @@ impl Resync {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Records that `range` was copied to the resync target, and starts a checkpoint if one is due.
     pub(in crate::engine) fn on_resync_copied(
         &mut self,

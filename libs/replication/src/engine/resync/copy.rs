@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::bitmap::Bitmap;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::io::data_message;
 use crate::engine::io::locks::Holder;
 use crate::engine::message::{Message, Purpose};
@@ -97,7 +97,7 @@ pub(in crate::engine) fn run_at(map: &Bitmap, first: u64, max_len: u64) -> Range
     first..end
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Creates a copy job and requests its range lock.
     pub(in crate::engine) fn begin_copy(
         &mut self,

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::body::Payload;
 use crate::engine::message::Purpose;
 use crate::engine::{Command, Engine};
 use crate::ids::{IoId, OpId, ReplicaId};
@@ -31,7 +32,7 @@ pub(in crate::engine) enum NoSpaceRetry {
     Retried,
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Keeps the connection of an in-sync replica that rejected the client write `op`, if it cannot be
     /// removed and another replica waits for a resync. Returns whether the connection is kept.
     //= docs/dev/replication.md#R15

@@ -26,7 +26,7 @@ use super::message::{Message, Purpose, Sent};
 use super::peer::Peer;
 use super::{Command, Engine, Phase, Progress};
 use crate::bitmap::Bitmap;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::ids::{ConfigSeq, Milestone, OpId, ReplicaId};
 use crate::range::BLOCK;
 use crate::time::Time;
@@ -121,7 +121,7 @@ impl<P> Peer<P> {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Returns the progress of the running resyncs.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(replica, peer): (&ReplicaId, &Peer<P>)| {

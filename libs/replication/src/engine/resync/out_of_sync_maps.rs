@@ -3,7 +3,7 @@
 
 use super::Stage;
 use crate::bitmap::Bitmap;
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::engine::message::{Message, Purpose};
 use crate::engine::{Command, Engine};
 use crate::ids::{ConfigSeq, ReplicaId};
@@ -27,7 +27,7 @@ pub(in crate::engine) type MapPage<'a> = (u64, &'a [u8], bool);
 /// Map words transferred per message: the maximum payload minus the membership version.
 const MAP_WORDS_PER_MESSAGE: u64 = (crate::wire::MAX_CONTROL as u64 / 8) - 1;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     #[expect(
         clippy::too_many_arguments,
         reason = "the arguments identify one page of one map on one replica"

@@ -2,13 +2,14 @@
 //! waits for are repaired first.
 
 use super::copy::{COPY_BLOCKS, MAX_CONCURRENT_COPIES, Reason, Stage, overlaps_divergent, run_at};
+use crate::body::Payload;
 use crate::engine::io::Io;
 use crate::engine::{Command, Engine, FailReason, IoError, Phase};
 use crate::ids::{IoId, ReplicaId};
 use crate::range::ByteRange;
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Starts repair jobs for divergent blocks, first for those that a request waits for.
     pub(in crate::engine) fn poll_repairs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         // A stopping engine continues to repair only while client requests are in flight.

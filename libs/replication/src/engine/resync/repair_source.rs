@@ -2,12 +2,13 @@
 //! from.
 
 use super::copy::overlaps_divergent;
+use crate::body::Payload;
 use crate::engine::{Command, Engine, Peer};
 use crate::ids::ReplicaId;
 use crate::range::ByteRange;
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Returns the authoritative replica for divergent blocks, or `None` while it is offline.
     ///
     /// If the source leaves the in-sync set, another replica replaces it. This is safe because no read has

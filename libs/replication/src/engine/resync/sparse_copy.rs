@@ -8,6 +8,7 @@
 //! Repairs (R8) copy recently written data and do not query extents.
 
 use super::copy::{COPY_BLOCKS, MAX_CONCURRENT_COPIES, Reason, run_at};
+use crate::body::Payload;
 use crate::engine::io::locks::Holder;
 use crate::engine::{Command, Engine};
 use crate::extents::decode;
@@ -19,7 +20,7 @@ use crate::time::Time;
 /// query and the discard.
 const EXTENT_QUERY_BLOCKS: u64 = 256;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Starts copy jobs for the resync target, in ascending block order.
     pub(in crate::engine) fn schedule_resync_copies(
         &mut self,

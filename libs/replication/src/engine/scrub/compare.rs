@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::{MAX_RECHECKS, RETRY_BACKOFF, Stage};
-use crate::body::Body;
+use crate::body::{Body, Payload};
 use crate::digest::{self, Digests, Unit};
 use crate::engine::io::data_message;
 use crate::engine::io::locks::Holder;
@@ -18,7 +18,7 @@ use crate::scrub::Finding;
 use crate::time::Time;
 use crate::wire::Kind;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Requests the digests from every in-sync replica. The comparison holds its lock.
     pub(in crate::engine) fn scrub_locked(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
         let Some(run) = &mut self.scrubs.run else { return };

@@ -27,6 +27,7 @@ use std::time::Duration;
 use super::io::locks::Holder;
 use super::resync::copy::Reason;
 use super::{Command, Engine, Phase};
+use crate::body::Payload;
 use crate::digest::{self, Digests};
 use crate::ids::{ReplicaId, ScrubRun, View};
 use crate::range::{BLOCK, ByteRange, SECTOR};
@@ -228,7 +229,7 @@ impl Run {
     }
 }
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Notifies the scrub of a client write to `range`.
     pub(super) fn invalidate_scrub_range(&mut self, range: ByteRange) {
         if let Some(run) = &mut self.scrubs.run {

@@ -1,6 +1,7 @@
 //! Scrub repair: overwrites mismatched extents from the authoritative replica and verifies the result.
 
 use super::{MAX_REPAIR_ATTEMPTS, MismatchedBlock, Stage};
+use crate::body::Payload;
 use crate::engine::resync::copy::{Reason, overlaps_divergent};
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
@@ -8,7 +9,7 @@ use crate::range::{ByteRange, SECTOR};
 use crate::scrub::{Finding, MAX_FINDINGS};
 use crate::time::Time;
 
-impl<P: Clone> Engine<P> {
+impl<P: Payload> Engine<P> {
     /// Handles the result of a per-sector comparison of a block, either the first one or the verification
     /// after a repair.
     pub(super) fn on_sectors_compared(&mut self, found: Vec<Finding>) {
