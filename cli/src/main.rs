@@ -16,6 +16,7 @@ mod context;
 mod duration;
 mod error;
 mod global_options;
+mod key_file;
 mod output;
 mod parse;
 mod quickstart;

@@ -342,7 +342,7 @@ fn timeouts() -> anyhow::Result<Timeouts> {
     };
     text.to_str().and_then(Timeouts::parse).with_context(|| {
         format!(
-            "{TEST_TIMEOUTS} must be NAME=SECONDS,... with the names failed-clone-retention and resync-backoff, not {}",
+            "{TEST_TIMEOUTS} must be NAME=SECONDS,... with the names failed-clone-retention, resync-backoff and transfer-lease, not {}",
             text.display()
         )
     })

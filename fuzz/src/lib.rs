@@ -21,6 +21,8 @@ mod credentials;
 #[cfg(feature = "daemons")]
 mod daemons;
 #[cfg(feature = "daemons")]
+mod disk_image;
+#[cfg(feature = "daemons")]
 mod encryption;
 mod engine;
 mod kernel;
@@ -87,6 +89,8 @@ pub const ENTRIES: &[Entry] = &[
     entry("mountinfo", mountinfo::table, 16, 4 << 10),
     #[cfg(feature = "daemons")]
     entry("sizes-and-names", text::sizes_and_names, 256, 4 << 10),
+    #[cfg(feature = "daemons")]
+    entry("disk-image", disk_image::head, 0, 1 << 10),
     #[cfg(feature = "daemons")]
     entry("credentials", credentials::file, 256, 16 << 10),
     #[cfg(feature = "daemons")]

@@ -24,12 +24,16 @@ impl Features {
     /// The satellite acts on `Engine.sector_size` and `Engine.wrapped_key`.
     pub const VOLUME_FORMATS: Self = Self(1 << 11);
 
+    /// The satellite writes and reads the chunks of imports and exports.
+    pub const TRANSFERS: Self = Self(1 << 16);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
             | Self::POOL_REPLACEMENT.0
             | Self::SNAPSHOT_TRANSFER.0
             | Self::BACKUPS.0
+            | Self::TRANSFERS.0
             | Self::VOLUME_FORMATS.0,
     );
 

@@ -10,6 +10,7 @@ pub mod desired;
 pub mod engine;
 pub mod engine_control;
 pub mod failpoint;
+mod import;
 mod multi_attach;
 mod mutations;
 mod payload;
@@ -19,6 +20,7 @@ pub mod replica_server;
 pub mod snapshot;
 pub mod state_dir;
 pub mod state_file;
+mod unfinished_replica;
 
 // Mutations are deliberate bugs for tests. A binary that serves data must never be built with them.
 const _: () = assert!(

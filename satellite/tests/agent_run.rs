@@ -144,7 +144,8 @@ impl World {
             in_sync: true,
             delete: false,
             source: None,
-            from_backup: false,
+            awaits_data: false,
+            import: None,
         }
     }
 

@@ -17,4 +17,5 @@ mod power;
 mod programs;
 mod refusals;
 mod snapshots;
+mod transfers;
 mod usability;

@@ -2,6 +2,8 @@
 //! both.
 
 mod failure;
+pub(crate) mod image_file;
+pub(crate) mod progress;
 pub(super) mod selection;
 pub(super) mod table;
 

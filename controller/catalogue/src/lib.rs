@@ -26,6 +26,7 @@ mod sql;
 pub mod tenant;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 
 // For the test fixture, which other crates compile too.
 #[cfg(test)]

@@ -67,6 +67,8 @@ pub enum Kind {
     Backup,
     /// A backup job; named by its ID.
     BackupJob,
+    /// An import or an export; named by its ID.
+    Transfer,
 }
 
 impl Kind {
@@ -87,6 +89,7 @@ impl Kind {
             Self::Schedule => "schedule",
             Self::Remote => "remote",
             Self::Backup => "backup",
+            Self::Transfer => "transfer",
             Self::BackupJob => "backup job",
         }
     }

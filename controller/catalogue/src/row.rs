@@ -155,6 +155,8 @@ pub struct Volume {
     pub scrub: Option<Scrub>,
     /// No workload has used the volume yet, except to create a file system.
     pub unformatted: bool,
+    /// The transfer that imports the volume has not ended; see [`Volume::is_importing`].
+    pub has_import: bool,
     /// The volume was deleted while keeping its snapshots. It cannot be attached, and is removed with its
     /// last snapshot.
     pub deletion_deferred: bool,
@@ -271,6 +273,11 @@ impl Volume {
     /// rebuild.
     pub fn class_rules<'a>(&'a self, current: Option<&'a StoredClassSpec>) -> Option<&'a StoredClassSpec> {
         self.pinned_class.as_ref().or(current)
+    }
+
+    /// Whether its replicas wait for the data of an import, or verify it.
+    pub fn is_importing(&self) -> bool {
+        self.has_import && self.is_unused()
     }
 
     /// Whether it is still being created for the first time, so that nothing was ever written to it.

@@ -223,7 +223,8 @@ statements! {
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
-        s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited \
+        s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited, \
+        EXISTS (SELECT 1 FROM transfers t WHERE t.volume = v.id AND t.snapshot IS NULL) AS has_import \
         FROM volumes v LEFT JOIN attachments a ON a.volume = v.id LEFT JOIN scrubs s ON s.volume = v.id \
         WHERE v.id IN (SELECT value FROM json_each(?)) ORDER BY v.name";
     /// `?` is a JSON list of volume ids.
@@ -528,6 +529,12 @@ statements! {
         WHERE seq < ?1 AND ?2 IN ('', object) ORDER BY seq DESC LIMIT ?3";
     EVENT_EXISTS = "SELECT 1 FROM events WHERE kind = ? AND object = ? AND message = ? LIMIT 1";
     EVENTS_LAST = "SELECT MAX(seq) FROM events";
+
+    TRANSFERS = "SELECT id, volume, snapshot, is_temporary, tenant, checksum FROM transfers ORDER BY id";
+    TRANSFER = "SELECT id, volume, snapshot, is_temporary, tenant, checksum FROM transfers WHERE id = ?";
+    INSERT_TRANSFER = "INSERT INTO transfers (id, volume, snapshot, is_temporary, tenant) VALUES (?, ?, ?, ?, ?)";
+    SET_TRANSFER_CHECKSUM = "UPDATE transfers SET checksum = ? WHERE id = ?";
+    DELETE_TRANSFER = "DELETE FROM transfers WHERE id = ?";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";
     COUNT_REPLICAS = "SELECT COUNT(*) FROM replicas";

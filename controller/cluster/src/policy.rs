@@ -32,6 +32,8 @@ pub struct Timeouts {
     pub failed_clone_retention: Duration,
     /// The first pause after an offline resync that left a volume out of sync. It doubles with each failure.
     pub resync_backoff: Duration,
+    /// An import or export ends when its client has been silent for this long.
+    pub transfer_lease: Duration,
 }
 
 impl Default for Timeouts {
@@ -39,6 +41,7 @@ impl Default for Timeouts {
         Self {
             failed_clone_retention: Duration::from_mins(1),
             resync_backoff: Duration::from_secs(10),
+            transfer_lease: Duration::from_secs(90),
         }
     }
 }
@@ -53,6 +56,7 @@ impl Timeouts {
             let timeout = match name {
                 "failed-clone-retention" => &mut timeouts.failed_clone_retention,
                 "resync-backoff" => &mut timeouts.resync_backoff,
+                "transfer-lease" => &mut timeouts.transfer_lease,
                 _ => return None,
             };
             *timeout = Duration::from_secs(seconds.parse::<NonZeroU16>().ok()?.get().into());

@@ -145,6 +145,7 @@ impl Failure {
             }
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
             Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
+            Kind::Transfer => "a transfer ends when its client is silent; start it again".to_owned(),
             Kind::Cluster | Kind::JoinToken | Kind::Tenant => String::new(),
         };
         let object = Object::new(kind, name.as_ref());
@@ -288,6 +289,12 @@ impl From<OperationError> for Failure {
             OperationError::Remote(explanation) => {
                 explained(StatusCode::UNPROCESSABLE_ENTITY, "remote", explanation)
             }
+            OperationError::NameBusy(explanation) => {
+                explained(StatusCode::CONFLICT, stor_api::transfer::NAME_BUSY, explanation)
+            }
+            OperationError::Unavailable(explanation) => {
+                explained(StatusCode::SERVICE_UNAVAILABLE, "busy", explanation)
+            }
             OperationError::NotFound(object) => Self::not_found(object.kind, object.name),
             error @ OperationError::NoReplica { .. } => {
                 Self::new(StatusCode::NOT_FOUND, NOT_FOUND, error.to_string())
@@ -337,6 +344,7 @@ impl From<Rejected> for Failure {
                 Kind::Node
                 | Kind::Remote
                 | Kind::BackupJob
+                | Kind::Transfer
                 | Kind::Tenant
                 | Kind::Class
                 | Kind::Volume
@@ -370,6 +378,7 @@ impl From<Rejected> for Failure {
                     Kind::Class
                     | Kind::Backup
                     | Kind::BackupJob
+                    | Kind::Transfer
                     | Kind::Attachment
                     | Kind::Schedule
                     | Kind::Cluster

@@ -90,6 +90,13 @@ impl Operation<'_> {
             "SnapshotsSpec" => json!({ "snapshots": [{ "volume": volume, "name": "later" }] }),
             "RestoreSpec" => json!({ "name": "copy-beta", "replicas": 5 }),
             "ReplicaCountChange" => json!({ "replicas": 5 }),
+            "ExportRequest" => json!({ "id": uuid::Uuid::nil().to_string(), "volume": volume }),
+            "ImportRequest" => {
+                let volume =
+                    json!({ "name": "more-beta", "size_bytes": GIB, "replicas": 5, "tenant": tenant });
+                json!({ "id": uuid::Uuid::nil().to_string(), "volume": volume })
+            }
+            "ImportSummary" => json!({ "checksum": "0".repeat(64), "image_bytes": 1 }),
             "ScrubSpec" => json!({}),
             "VolumeChange" => json!({ "size_bytes": 2 * GIB }),
             // More replicas than nodes, so that the error gives a reason for each node.

@@ -13,6 +13,8 @@
 //! Callers poll for the result.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use reqwest::header::CONTENT_TYPE;
@@ -33,6 +35,7 @@ mod node;
 mod read;
 mod schedule;
 mod settings;
+mod transfer;
 mod write;
 
 pub use crate::LOCAL_SOCKET;
@@ -93,6 +96,8 @@ pub struct Client {
     urls: Vec<String>,
     /// One endpoint for each URL, in the same order.
     endpoints: Vec<Endpoint>,
+    /// The index of the endpoint that responded last.
+    last_responder: Arc<AtomicUsize>,
     timeout: Duration,
 }
 
@@ -141,6 +146,7 @@ impl Client {
         let mut client = Self {
             urls: Vec::new(),
             endpoints: Vec::new(),
+            last_responder: Arc::default(),
             timeout: options.timeout,
         };
         for raw_url in options.urls.iter().flat_map(|url| endpoint::candidates(url)) {
@@ -173,6 +179,7 @@ impl Client {
         let single = |(url, endpoint): (&String, &Endpoint)| Self {
             urls: vec![url.clone()],
             endpoints: vec![endpoint.clone()],
+            last_responder: Arc::default(),
             timeout: self.timeout,
         };
         self.urls_and_endpoints().map(single).collect()
@@ -183,7 +190,7 @@ impl Client {
         Ok(String::from_utf8_lossy(&response.content).into_owned())
     }
 
-    fn urls_and_endpoints(&self) -> impl Iterator<Item = (&String, &Endpoint)> {
+    fn urls_and_endpoints(&self) -> impl Iterator<Item = (&String, &Endpoint)> + Clone {
         self.urls.iter().zip(&self.endpoints)
     }
 
@@ -265,13 +272,26 @@ impl Client {
         path: &str,
         body: Option<Vec<u8>>,
     ) -> Result<Response, Error> {
+        self.call_from(0, method, path, body.map(|body| ("application/json", body)))
+            .await
+    }
+
+    /// Like [`Self::call`], beginning with the URL at index `first`. The body comes with its content type.
+    async fn call_from(
+        &self,
+        first: usize,
+        method: &reqwest::Method,
+        path: &str,
+        body: Option<(&'static str, Vec<u8>)>,
+    ) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         let mut tried: Vec<Tried> = Vec::new();
         let mut ambiguous = false;
         let mut backoff = INITIAL_BACKOFF;
         for _ in 0..MAX_ROUNDS {
             let mut round: Vec<Tried> = Vec::new();
-            for (url, endpoint) in self.urls_and_endpoints() {
+            let endpoints = self.urls_and_endpoints().enumerate().cycle().skip(first);
+            for (index, (url, endpoint)) in endpoints.take(self.urls.len()) {
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 if remaining.is_zero() {
                     let last = if round.is_empty() { tried } else { round };
@@ -288,7 +308,10 @@ impl Client {
                         ambiguous |= response.status == 504;
                         round.push(Tried::busy(url, &response));
                     }
-                    Ok(response) => return response.check(ambiguous),
+                    Ok(response) => {
+                        self.last_responder.store(index, Ordering::Relaxed);
+                        return response.check(ambiguous);
+                    }
                     Err(AttemptError { error, sent }) => {
                         ambiguous |= sent;
                         round.push(Tried::failed(url, &error));
@@ -311,12 +334,12 @@ impl Client {
         endpoint: &Endpoint,
         method: &reqwest::Method,
         path: &str,
-        body: Option<Vec<u8>>,
+        body: Option<(&'static str, Vec<u8>)>,
         timeout: Duration,
     ) -> Result<Response, AttemptError> {
         let mut request = endpoint.request(method.clone(), path).timeout(timeout);
-        if let Some(body) = body {
-            request = request.header(CONTENT_TYPE, "application/json").body(body);
+        if let Some((content_type, body)) = body {
+            request = request.header(CONTENT_TYPE, content_type).body(body);
         }
         let mut response = request.send().await.map_err(AttemptError::from)?;
         let status = response.status().as_u16();

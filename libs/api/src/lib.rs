@@ -13,6 +13,7 @@ pub mod objects;
 pub mod problem;
 pub mod satellite_command;
 pub mod size;
+pub mod transfer;
 
 /// File name of the API's unix socket in the controller's directory.
 pub const LOCAL_SOCKET: &str = "api.sock";

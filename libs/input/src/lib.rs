@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod credentials;
+pub mod disk_image;
 pub mod duration;
 pub mod property;
 pub mod text;

@@ -201,6 +201,11 @@ impl Node {
                 Command::FindChanges(find, response_sender) => {
                     self.storage.find_changes(&find, response_sender);
                 }
+                Command::Chunk(request, responses) => {
+                    // The progress is reported periodically, not for each chunk.
+                    status_changed = false;
+                    self.storage.serve_chunk(request, responses);
+                }
                 Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {

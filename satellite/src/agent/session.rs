@@ -163,6 +163,8 @@ pub enum Command {
     Remove(proto::RemoveOrphans),
     /// Find the allocated or changed extents of a snapshot replica, and send the response to this channel.
     FindChanges(proto::FindChangedBlocks, mpsc::Sender<proto::FromSatellite>),
+    /// Write or read a chunk of an import or export, and send the response to this channel.
+    Chunk(proto::ChunkRequest, mpsc::Sender<proto::FromSatellite>),
     /// Run these backup jobs and no others.
     SetBackupJobs(proto::BackupJobs),
     /// Stop acting as the node, because another machine has the same identity.
@@ -498,6 +500,10 @@ impl Session {
             Some(FromController::FindChangedBlocks(find)) => {
                 let command = Command::FindChanges(find, connection.outgoing.clone());
                 self.forward_command(command).await
+            }
+            Some(FromController::ChunkRequest(request)) => {
+                self.forward_command(Command::Chunk(request, connection.outgoing.clone()))
+                    .await
             }
             Some(FromController::BackupJobs(jobs)) => {
                 self.forward_command(Command::SetBackupJobs(jobs)).await

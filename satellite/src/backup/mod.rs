@@ -6,7 +6,6 @@
 //! ```
 
 pub(crate) mod request;
-mod restore_target;
 mod snapshot_source;
 mod worker;
 
@@ -23,7 +22,7 @@ use uuid::Uuid;
 use crate::desired::snapshots::SnapshotAction;
 use crate::desired::{Desired, ReplicaAction};
 use crate::pool::backing::{Key, ReplicaStore};
-use restore_target::RestoreTarget;
+use crate::unfinished_replica::UnfinishedReplica;
 use snapshot_source::SnapshotLocation;
 use worker::{JobError, Outcome, STALL_TIMEOUT, Work, Worker};
 
@@ -257,11 +256,11 @@ fn work(task: &Task, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>)
         }
         Task::Restore { record, target, .. } => {
             let mut replicas = desired.replicas.iter();
-            let found = replicas.find(|(key, replica)| key.0 == VolumeId(*target) && replica.from_backup);
+            let found = replicas.find(|(key, replica)| key.0 == VolumeId(*target) && replica.awaits_data);
             let (key, replica) = found.ok_or("the node has no replica of the new volume")?;
             Work::Restore(
                 record.clone(),
-                RestoreTarget::new(store(&replica.pool)?, *key, replica.size),
+                UnfinishedReplica::new(store(&replica.pool)?, *key, replica.size),
             )
         }
         Task::Verify(record) => Work::Verify(record.clone()),

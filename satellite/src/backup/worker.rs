@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::restore_target::RestoreTarget;
 use super::snapshot_source::{SnapshotLocation, SnapshotSource};
 use crate::pool::backing::Key;
+use crate::unfinished_replica::UnfinishedReplica;
 
 /// A job fails after this time without progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(10);
@@ -69,7 +69,7 @@ impl From<stor_backup::Error> for JobError {
 #[derive(Debug)]
 pub(super) enum Work {
     Backup(Description, SnapshotLocation),
-    Restore(Record, RestoreTarget),
+    Restore(Record, UnfinishedReplica),
     Verify(Record),
     Delete(Deletion),
 }

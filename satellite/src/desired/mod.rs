@@ -69,8 +69,22 @@ pub struct DesiredReplica {
     pub action: ReplicaAction,
     /// The snapshot that a new replica is cloned from. Without one, it starts empty.
     pub source: Option<Source>,
-    /// A backup job provides the data of the new replica.
-    pub from_backup: bool,
+    /// A backup job or an import provides the data of the new replica.
+    pub awaits_data: bool,
+    /// The phase of that import.
+    pub import: Option<ImportPhase>,
+}
+
+/// The phase of the import that fills a replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ImportPhase {
+    /// The client is sending data.
+    Receiving,
+    /// The client has sent all data.
+    Sent {
+        /// The content checksum that the replica must have.
+        checksum: String,
+    },
 }
 
 /// What the node should do with a replica.
@@ -264,12 +278,22 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
     let source = from.source.as_ref().map(snapshots::source).transpose()?;
     Ok(DesiredReplica {
         source,
-        from_backup: from.from_backup && !from.delete,
+        awaits_data: from.awaits_data && !from.delete,
+        import: from
+            .import
+            .filter(|_| from.awaits_data && !from.delete)
+            .map(|proto::Import { checksum }| {
+                if checksum.is_empty() {
+                    ImportPhase::Receiving
+                } else {
+                    ImportPhase::Sent { checksum }
+                }
+            }),
         volume_name: from.volume_name,
         pool: from.pool,
         size: volume_row::size(from.size_bytes)?,
         lineage: volume_row::lineage(&from.lineage)?,
-        action: match (from.delete, from.create || from.from_backup) {
+        action: match (from.delete, from.create || from.awaits_data) {
             (true, _) => ReplicaAction::Delete,
             (false, true) => ReplicaAction::Create {
                 in_sync: from.in_sync,

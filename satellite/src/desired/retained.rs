@@ -21,7 +21,7 @@ pub(super) fn begin(current: &proto::Desired, message: &proto::Desired) -> proto
     for replica in &mut retained.replicas {
         // Nothing is created or deleted on behalf of a timeline that has ended.
         replica.create = false;
-        replica.from_backup = false;
+        replica.awaits_data = false;
         replica.delete = false;
     }
     remove_mentioned(&mut retained, message);

@@ -322,7 +322,7 @@ fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desire
             .map(|replica| proto::Replica {
                 delete: false,
                 create: replica.create && !replica.delete,
-                from_backup: replica.from_backup && !replica.delete,
+                awaits_data: replica.awaits_data && !replica.delete,
                 ..replica.clone()
             }),
     );

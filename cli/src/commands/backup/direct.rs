@@ -15,14 +15,14 @@ use stor_backup::{
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
-use super::image_file::{ImageFile, write_failure};
-use super::progress::Progress;
 use super::{BackupVerb, ListArgs, backup_name, render};
 use crate::commands::remote::access::AccessArgs;
 use crate::commands::snapshot::Name;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::Output;
+use crate::output::image_file::{ImageFile, write_failure};
+use crate::output::progress::Progress;
 use crate::parse;
 
 const PAGE_SIZE: usize = 500;

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use stor_api::client::Error;
 use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState};
 
-use super::progress::Progress;
 use super::render;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::confirm;
+use crate::output::progress::Progress;
 
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);

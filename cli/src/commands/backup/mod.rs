@@ -1,9 +1,7 @@
 //! The `storctl backup` commands.
 
 mod direct;
-mod image_file;
 mod job;
-mod progress;
 mod render;
 
 use clap::{Args, Subcommand};

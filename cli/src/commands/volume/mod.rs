@@ -4,9 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use stor_api::client::{Client, Error, Filter, Wish};
-use stor_api::objects::{
-    Replica, ReplicaState, RestoreSpec, Volume, VolumeDetails, VolumeRequest, VolumeSpec, VolumeState,
-};
+use stor_api::objects::{Replica, ReplicaState, RestoreSpec, Volume, VolumeDetails, VolumeState};
 use stor_api::size;
 
 use crate::commands::completion;
@@ -20,14 +18,17 @@ mod adopt;
 mod attach;
 mod clone;
 mod delete;
+mod placement;
 mod render;
 mod replica_count;
 mod resize;
 mod scrub;
 mod set;
+mod transfer;
 mod unclaimed;
 
 use attach::{AttachArgs, DetachArgs};
+use placement::PlacementArgs;
 
 /// Subcommands of `storctl volume`.
 #[derive(Debug, Subcommand)]
@@ -96,6 +97,10 @@ pub(crate) enum VolumeVerb {
     Scrub(scrub::ScrubArgs),
     /// Recover a volume from its replicas after the catalogue was restored from an older backup
     Adopt(adopt::AdoptArgs),
+    /// Create a volume from a raw, qcow2 or VMDK image, a block device or a pipe
+    Import(Box<transfer::import::ImportArgs>),
+    /// Write a volume or a snapshot to a raw, qcow2 or VMDK image, a block device or a pipe
+    Export(transfer::export::ExportArgs),
     /// Attach a volume to a node as a block device
     Attach(AttachArgs),
     /// Detach a volume from a node
@@ -125,33 +130,8 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
         conflicts_with = "near")]
     from_volume: Option<String>,
-    /// Class that supplies defaults for the other options
-    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
-    class: Option<String>,
-    /// Number of replicas, each on a different node [default: from the class, otherwise 2, or the same as the
-    /// source]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
-    replicas: Option<u8>,
-    /// Pool to allocate replicas from [default: from the class, otherwise any]
-    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-    pool: Option<String>,
-    /// Tag that the pool must have; repeatable
-    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
-    tag: Vec<String>,
-    /// Node property, such as zone, that must differ between replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    spread: Option<String>,
-    /// Node property that must be the same for all replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    together: Option<String>,
-    /// Preferred location, such as zone=a; with --together, the replicas are placed there if all of them fit;
-    /// repeatable
-    #[arg(long, value_name = "PROPERTY=VALUE", value_parser = parse::property)]
-    near: Vec<parse::PropertyList>,
-    /// Minimum number of in-sync replicas; below it, I/O is suspended [default: 1, or 2 with 3 or more
-    /// replicas]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
-    min_in_sync: Option<u8>,
+    #[command(flatten)]
+    placement: PlacementArgs,
     /// Logical sector size: 512 for disk images and file systems made on ordinary disks, or 4096 [default: from the
     /// class, otherwise 4096]
     #[arg(long, value_name = "BYTES", value_parser = size::parse_sector, conflicts_with_all = ["from_snapshot", "from_volume"])]
@@ -227,6 +207,8 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             .await
         }
         VolumeVerb::Adopt(args) => adopt::adopt(context, args).await,
+        VolumeVerb::Import(args) => Box::pin(transfer::import::import(context, *args)).await,
+        VolumeVerb::Export(args) => Box::pin(transfer::export::export(context, args)).await,
         VolumeVerb::Attach(args) => attach::attach(context, args).await,
         VolumeVerb::Detach(args) => attach::detach(context, args).await,
     }
@@ -269,13 +251,13 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let spec = RestoreSpec {
         name: args.name,
         size_bytes: args.size.map(|size| size.bytes),
-        class: args.class,
-        replicas: args.replicas,
-        pool: args.pool,
-        tags: args.tag,
-        spread: args.spread,
-        together: args.together,
-        min_in_sync: args.min_in_sync,
+        class: args.placement.class,
+        replicas: args.placement.replicas,
+        pool: args.placement.pool,
+        tags: args.placement.tag,
+        spread: args.placement.spread,
+        together: args.placement.together,
+        min_in_sync: args.placement.min_in_sync,
     };
     let from = match (args.from_snapshot, args.from_volume) {
         (Some(from), _) => from,
@@ -320,19 +302,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
         _ => return restore(context, args).await,
     };
-    let mut spec = VolumeRequest::from(VolumeSpec {
-        name: args.name,
-        size_bytes: requested.bytes,
-        class: args.class,
-        replicas: args.replicas,
-        pool: args.pool,
-        tags: args.tag,
-        spread: args.spread,
-        together: args.together,
-        near: parse::properties(args.near)?,
-        min_in_sync: args.min_in_sync,
-        tenant: args.tenant,
-    });
+    let mut spec = args.placement.request(args.name, requested.bytes, args.tenant)?;
     spec.sector_size = args.sector_size;
     if let Some(requested) = requested.rounded_from {
         context.out.remark(&format!(

@@ -34,6 +34,7 @@ mod snapshot_replica;
 mod snapshot_restore;
 mod tenant;
 mod tombstone;
+mod transfer;
 mod view_change;
 mod volume;
 mod volume_format;
@@ -348,6 +349,18 @@ impl Apply<'_> {
             Action::DeleteRemote { name, expect } => Box::pin(self.delete_remote(name, *expect)),
             Action::CreateBackup(job) => Box::pin(self.create_backup(job)),
             Action::RestoreBackup(job) => Box::pin(self.restore_backup(job)),
+            Action::StartImport { id, new } => Box::pin(self.start_import(*id, new)),
+            Action::StartExport {
+                id,
+                snapshot,
+                is_temporary,
+            } => Box::pin(self.start_export(*id, snapshot, *is_temporary)),
+            Action::FinishImport {
+                id,
+                checksum,
+                image_bytes,
+            } => Box::pin(self.finish_import(*id, checksum, *image_bytes)),
+            Action::EndTransfer { id, is_expired } => Box::pin(self.end_transfer(*id, *is_expired)),
             Action::VerifyBackup(job) => {
                 Box::pin(self.request_backup_job((job.id, &job.remote), Task::Verify(job.subject.clone())))
             }

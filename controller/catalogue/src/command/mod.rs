@@ -772,6 +772,38 @@ pub enum Action {
         /// Expected revision.
         expect: Option<u64>,
     },
+    /// Creates a volume whose replicas are filled by a client.
+    StartImport {
+        /// Transfer ID.
+        id: Uuid,
+        /// The volume.
+        new: NewVolume,
+    },
+    /// Records that the client has sent all data of an import.
+    FinishImport {
+        /// Transfer ID.
+        id: Uuid,
+        /// The content checksum that every replica must have.
+        checksum: String,
+        /// Length of the image in bytes.
+        image_bytes: u64,
+    },
+    /// Allows a client to read a snapshot.
+    StartExport {
+        /// Transfer ID.
+        id: Uuid,
+        /// The snapshot.
+        snapshot: NewSnapshot,
+        /// The snapshot is created now, and deleted when the transfer ends.
+        is_temporary: bool,
+    },
+    /// Ends a transfer, and deletes its incomplete volume or its temporary snapshot.
+    EndTransfer {
+        /// Transfer ID.
+        id: Uuid,
+        /// The client has stopped without ending it.
+        is_expired: bool,
+    },
     /// Queues the backup of a snapshot.
     CreateBackup(NewBackup),
     /// Creates a volume whose replicas are filled from a backup.

@@ -4,6 +4,7 @@
 mod context;
 mod followers;
 mod grpc;
+mod leases;
 mod liveness;
 mod pending;
 mod registration_limit;
@@ -81,6 +82,7 @@ pub struct Cluster {
     pub followers: Followers,
     /// The policy for automatic maintenance.
     pub policy: Policy,
+    pub(crate) leases: leases::Leases,
     io_history: Mutex<IoHistory>,
     /// The term and start time of this controller's current leadership.
     leading: Mutex<Option<(u64, Instant)>>,
@@ -177,6 +179,7 @@ impl Cluster {
             credentials,
             followers: Followers::default(),
             policy,
+            leases: leases::Leases::default(),
             io_history: Mutex::default(),
             leading: Mutex::default(),
             stopping: CancellationToken::new(),

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use stor_proto::satellite::{
-    ChangedBlocks, FindChangedBlocks, FromController, RemoteRequest, RemoteResponse, from_controller,
+    ChangedBlocks, ChunkRequest, ChunkResponse, FindChangedBlocks, FromController, RemoteRequest,
+    RemoteResponse, from_controller,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
 use super::Liveness;
 use super::pending::Pending;
@@ -23,6 +24,8 @@ pub struct Sessions {
     open: Mutex<BTreeMap<String, OpenSession>>,
     diffs: Pending<ChangedBlocks>,
     remote_requests: Pending<RemoteResponse>,
+    chunks: Pending<ChunkResponse>,
+    chunk_limit: ChunkLimit,
     /// Rate limit on the registration updates that nodes report.
     pub(crate) registration_limiter: RegistrationLimiter,
 }
@@ -30,12 +33,29 @@ pub struct Sessions {
 /// Timeout for a snapshot diff request. A node works on one for three seconds, and may also be busy.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Maximum number of chunks of imports and exports that the leader relays at a time. Each has up to 1 MiB.
+const MAX_CHUNKS: usize = 16;
+/// Maximum number of chunks in flight on one session. They delay its heartbeats and its other messages.
+const MAX_CHUNKS_PER_SESSION: usize = 4;
+/// Timeout for a chunk, including its wait for the session. A client tries the next controller after 10 s.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(7);
+
+#[derive(Debug)]
+struct ChunkLimit(Semaphore);
+
+impl Default for ChunkLimit {
+    fn default() -> Self {
+        Self(Semaphore::new(MAX_CHUNKS))
+    }
+}
+
 #[derive(Debug)]
 struct OpenSession {
     /// Index of the last log entry that affected the node's desired state.
     desired: watch::Sender<u64>,
     liveness: Arc<Liveness>,
     out: Outgoing,
+    chunk_slots: Arc<Semaphore>,
 }
 
 /// A session's exclusive claim on its node. Dropping it unregisters the session.
@@ -94,6 +114,7 @@ impl Sessions {
             desired,
             liveness,
             out: out.clone(),
+            chunk_slots: Arc::new(Semaphore::new(MAX_CHUNKS_PER_SESSION)),
         };
         all.insert(node.to_owned(), open);
         Some(claim)
@@ -179,6 +200,54 @@ impl Sessions {
     /// Delivers a node's response to the waiting request to a remote.
     pub(crate) fn complete_remote_request(&self, node: &str, response: RemoteResponse) {
         self.remote_requests.complete(node, response.id, response);
+    }
+
+    /// Returns the permit to relay one chunk of an import or export, or `None` at the limit.
+    pub(crate) fn admit_chunk(&self) -> Option<SemaphorePermit<'_>> {
+        self.chunk_limit.0.try_acquire().ok()
+    }
+
+    /// Has a node write or read a chunk. The error is a human-readable message. Cancel-safe.
+    pub(crate) async fn exchange_chunk(
+        &self,
+        node: &str,
+        mut request: ChunkRequest,
+    ) -> Result<ChunkResponse, &'static str> {
+        const DISCONNECTED: &str = "the node is not connected";
+        let session = |open: &OpenSession| {
+            (
+                Arc::clone(&open.chunk_slots),
+                Arc::clone(&open.liveness),
+                open.out.clone(),
+            )
+        };
+        let (slots, liveness, out) = self.lock().get(node).map(session).ok_or(DISCONNECTED)?;
+        let exchange = async {
+            let _slot = slots.acquire().await;
+            // Abandoned chunks stay in the queue, and must not fill it.
+            if out.max_capacity() - out.capacity() >= 2 * MAX_CHUNKS_PER_SESSION {
+                return Err("the node's session is congested");
+            }
+            let (id, response) = self
+                .chunks
+                .register(node)
+                .ok_or("too many chunks are in flight")?;
+            request.id = id;
+            let kind = Some(from_controller::Kind::ChunkRequest(request));
+            out.try_send(Ok(FromController { kind }))
+                .map_err(|_| DISCONNECTED)?;
+            response.await.map_err(|_| DISCONNECTED)
+        };
+        tokio::select! {
+            response = exchange => response,
+            () = liveness.ended.cancelled() => Err(DISCONNECTED),
+            () = tokio::time::sleep(CHUNK_TIMEOUT) => Err("the node did not respond"),
+        }
+    }
+
+    /// Delivers a node's response to the waiting chunk.
+    pub(crate) fn complete_chunk(&self, node: &str, response: ChunkResponse) {
+        self.chunks.complete(node, response.id, response);
     }
 
     /// Number of open sessions.

@@ -46,6 +46,12 @@ pub enum OperationError {
     /// A remote cannot be reached, or has refused the request.
     #[error("{0}")]
     Remote(Box<Explanation>),
+    /// The name is held by an import or by a volume that is being deleted, and may become free soon.
+    #[error("{0}")]
+    NameBusy(Box<Explanation>),
+    /// A node cannot serve the request now. A retry may succeed.
+    #[error("{0}")]
+    Unavailable(Box<Explanation>),
     /// The catalogue rejected the command.
     #[error(transparent)]
     Refused(Box<Rejected>),

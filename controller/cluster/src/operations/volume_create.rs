@@ -22,21 +22,30 @@ use crate::placement;
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
 pub fn create(ctx: &Context, spec: VolumeRequest, options: Options) -> Running<'_> {
-    Box::pin(async move {
-        name::check_properties(&spec.near).map_err(OperationError::invalid)?;
-        let near = spec.near.clone();
-        let format = format_of(ctx, &spec).await?;
-        let (name, mut validated) = check_spec(spec)?;
-        if let Some(tenant) = ctx.tenant() {
-            validated.tenant = Some(tenant.to_owned());
-        }
-        let needs = Needs {
-            near: &near,
-            format,
-            restrict: &|_, _| {},
-        };
-        place(ctx, (&name, &validated), &needs, &Action::CreateVolume, options).await
-    })
+    Box::pin(create_with(ctx, spec, &|_, _| {}, &Action::CreateVolume, options))
+}
+
+/// Like [`create`], on the nodes that `restrict` leaves and with the command that `action` builds.
+pub(super) async fn create_with(
+    ctx: &Context,
+    spec: VolumeRequest,
+    restrict: &(dyn Fn(&mut placement::Node, &Observations) + Sync),
+    action: &(dyn Fn(NewVolume) -> Action + Sync),
+    options: Options,
+) -> Result<Done> {
+    name::check_properties(&spec.near).map_err(OperationError::invalid)?;
+    let near = spec.near.clone();
+    let format = format_of(ctx, &spec).await?;
+    let (name, mut validated) = check_spec(spec)?;
+    if let Some(tenant) = ctx.tenant() {
+        validated.tenant = Some(tenant.to_owned());
+    }
+    let needs = Needs {
+        near: &near,
+        format,
+        restrict,
+    };
+    place(ctx, (&name, &validated), &needs, action, options).await
 }
 
 /// The format of a requested volume. Without a sector size, that of the class applies. A repeated request still

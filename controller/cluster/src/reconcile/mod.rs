@@ -27,6 +27,7 @@ mod scrubs;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod tests;
+mod transfers;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,6 +134,12 @@ async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadershi
             match rebalance::reconcile(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => tracing::error!(error = %error, "planning the rebalance failed"),
+            }
+            match transfers::expire(cluster).await {
+                Ok(actions) => drop(propose(cluster, actions).await),
+                Err(error) => {
+                    tracing::error!(error = %error, "cannot check the leases of imports and exports");
+                }
             }
             // Snapshots would fail while the satellites still reconnect to a new leader.
             if settled {

@@ -1,5 +1,7 @@
 //! The desired state of a node, built from the catalogue.
 
+use std::collections::BTreeMap;
+
 use sqlx::SqliteConnection;
 use stor_catalogue::backup;
 use stor_catalogue::load::{self, VolumeFilter};
@@ -31,9 +33,25 @@ pub async fn load(
     let addresses = addresses(conn).await?;
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
     let restoring = backup::restore_targets(conn).await?;
-    for replica in &mut desired.replicas {
-        if replica.create && replica.in_sync && restoring.contains(&replica.volume_id) {
-            (replica.create, replica.from_backup) = (false, true);
+    let transfers = stor_catalogue::transfer::transfers(conn).await?;
+    let import_of = |volume: &Volume| {
+        let transfer = transfers.iter().find(|one| one.imports(volume.row.volume))?;
+        let checksum = transfer.checksum.clone().unwrap_or_default();
+        Some((volume.row.volume.to_string(), proto::Import { checksum }))
+    };
+    let imports: BTreeMap<_, _> = volumes
+        .iter()
+        .filter(|one| one.is_importing())
+        .filter_map(import_of)
+        .collect();
+    for replica in desired
+        .replicas
+        .iter_mut()
+        .filter(|one| one.create && one.in_sync)
+    {
+        replica.import = imports.get(&replica.volume_id).cloned();
+        if replica.import.is_some() || restoring.contains(&replica.volume_id) {
+            (replica.create, replica.awaits_data) = (false, true);
         }
     }
     desired.replicas.extend(tombstones.iter().map(removal));
@@ -251,7 +269,8 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                     && member.state == SyncState::InSync,
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
-                from_backup: false,
+                awaits_data: false,
+                import: None,
             })
         })
 }
@@ -270,7 +289,8 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         in_sync: false,
         delete: !tombstone.held,
         source: None,
-        from_backup: false,
+        awaits_data: false,
+        import: None,
     }
 }
 

@@ -390,6 +390,10 @@ impl Session<'_> {
                 self.cluster.sessions.complete_remote_request(self.node, response);
                 Ok(())
             }
+            Some(from_satellite::Kind::ChunkResponse(response)) => {
+                self.cluster.sessions.complete_chunk(self.node, response);
+                Ok(())
+            }
             Some(from_satellite::Kind::Hello(_)) => {
                 Err(Status::invalid_argument("unexpected second hello message"))
             }

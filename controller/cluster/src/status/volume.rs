@@ -265,6 +265,14 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observatio
     };
     match row.phase {
         row::VolumePhase::Creating if row.unverified => {}
+        row::VolumePhase::Creating if row.is_importing() => {
+            let reason = blocking_reason(replicas, observed);
+            let separator = if reason.is_empty() { "" } else { "; " };
+            return (
+                VolumeState::Creating,
+                format!("being imported{separator}{reason}"),
+            );
+        }
         row::VolumePhase::Creating => {
             return (VolumeState::Creating, blocking_reason(replicas, observed));
         }

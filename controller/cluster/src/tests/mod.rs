@@ -47,6 +47,7 @@ pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_ca
         scrub: None,
         unformatted: false,
         deletion_deferred: false,
+        has_import: false,
         rolling_back: false,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),

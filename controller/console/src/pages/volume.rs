@@ -40,6 +40,10 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         }
         (chart::all(&io))
         (card("Snapshots", button(session, "snapshot-create", &params), snapshot_table(session, &snapshots)))
+        (card("Export", html! {}, html! {
+            p.muted { "Write the volume to a raw, qcow2 or VMDK image. It may stay in use." }
+            (widgets::command(&format!("storctl volume export {0} {0}.img", volume.name)))
+        }))
         (events)
     })
 }
@@ -85,7 +89,7 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
         div class={ "box " (tone(&word(&replica.state))) } {
             strong { (node) " " (badge(&replica.state)) }
             span.muted { "pool " (text(&replica.pool)) ", " (bytes(replica.allocated_bytes)) " used" }
-            @if let Some(percent) = replica.resync_percent.filter(|_| !replica.in_sync) { (widgets::progress(percent)) }
+            @if let Some(percent) = replica.resync_percent.filter(|_| !replica.in_sync || replica.resync_left_bytes.is_some()) { (widgets::progress(percent)) }
             @if replica.leaving { span { "being removed" } }
             @if !replica.reason.is_empty() { span { (widgets::sentence(&replica.reason)) } }
             div.buttons {

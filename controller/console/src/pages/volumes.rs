@@ -42,6 +42,10 @@ pub(crate) async fn page(State(console): State<Console>, session: Session) -> Re
                 (filters(&session.query))
                 div #results { (results(&volumes, &session.query)) }
             }
+            (widgets::card("Import", html! {}, html! {
+                p.muted { "Create a volume from a raw, qcow2 or VMDK image, or from a block device." }
+                (widgets::command("storctl volume import NAME FILE"))
+            }))
         }
     });
     session.page("Volumes", content)

@@ -33,6 +33,7 @@ mod snapshots;
 mod status;
 mod tenants;
 mod tokens;
+mod transfers;
 mod volume_backups;
 mod volume_delete;
 mod volume_rekey;
@@ -114,6 +115,12 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(volume_backups::jobs))
         .routes(routes!(volume_backups::job, volume_backups::cancel))
         .routes(routes!(clones::create))
+        .routes(routes!(transfers::import))
+        .routes(routes!(transfers::export))
+        .routes(routes!(transfers::end))
+        .routes(routes!(transfers::renew))
+        .routes(routes!(transfers::read, transfers::write))
+        .routes(routes!(transfers::finish))
         .routes(routes!(rollback::begin, rollback::undo))
         .routes(routes!(recovery::adopt))
         .routes(routes!(recovery::catalogue))

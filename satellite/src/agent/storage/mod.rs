@@ -4,6 +4,7 @@
 //! own pool. A job checks the pool, creates replica directories and removes replicas. This module tells the
 //! replica server what to serve; the server creates and opens the files.
 
+mod chunks;
 mod pool_replacement;
 mod pool_state;
 pub mod pool_worker;
@@ -22,6 +23,7 @@ use super::inventory::{Inventory, InventoryChange, InventoryError, PoolRecord};
 use crate::backup::BackupJobs;
 use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::desired::{Desired, DesiredReplica, ReplicaAction};
+use crate::import::Imports;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::lvm::command::Lvm;
 use crate::pool::orphans::Expected;
@@ -71,6 +73,7 @@ pub struct Storage {
     /// The snapshot rebuilds on this node.
     rebuilds: SnapshotRebuilder,
     backups: BackupJobs,
+    imports: Imports,
     done: mpsc::Sender<JobResult>,
     boot: String,
     /// The LVM client. All pools share it and its report cache.
@@ -100,6 +103,7 @@ impl Storage {
             abandoned: BTreeSet::new(),
             rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
             backups: BackupJobs::default(),
+            imports: Imports::default(),
             done,
             boot: boot.to_owned(),
             lvm: Lvm::of(node),
@@ -182,11 +186,12 @@ impl Storage {
         self.pools.iter().filter_map(open).collect()
     }
 
-    /// Advances the snapshot rebuilds and the backup jobs. Returns whether the status has changed.
+    /// Advances the snapshot rebuilds, the imports and the backup jobs. Returns whether the status has changed.
     fn advance_transfers(&mut self) -> bool {
         let stores = self.stores();
         let rebuilds_changed = self.rebuilds.reconcile(&self.desired, &stores);
-        let changed = self.backups.reconcile(&self.desired, &stores) || rebuilds_changed;
+        let imports_changed = self.imports.reconcile(&self.desired.replicas, &stores);
+        let changed = self.backups.reconcile(&self.desired, &stores) || rebuilds_changed || imports_changed;
         if changed {
             // Run the pool jobs to detect the rebuilt snapshot replicas and to complete the downloaded replicas.
             self.start_all();
@@ -204,9 +209,12 @@ impl Storage {
         self.backups.status()
     }
 
-    /// Whether a replica must not be created yet, because its data has not been downloaded from a backup.
+    /// Whether a replica must not be created yet, because its data has not arrived from a backup or an import.
     fn awaits_download(&self, key: Key, replica: &DesiredReplica) -> bool {
-        replica.from_backup && !self.inventory.was_created(key.0, key.1) && !self.backups.is_downloaded(key)
+        replica.awaits_data
+            && !self.inventory.was_created(key.0, key.1)
+            && !self.backups.is_downloaded(key)
+            && self.imports.outcome(key) != Some(&Ok(()))
     }
 
     fn start_all(&mut self) {
@@ -328,7 +336,7 @@ impl Storage {
                     Some((*key, Work::Create))
                 }
                 ReplicaAction::Serve | ReplicaAction::Create { .. } => Some((*key, Work::Prepare)),
-                ReplicaAction::Delete if self.backups.is_writing(*key) => None,
+                ReplicaAction::Delete if self.backups.is_writing(*key) || self.imports.is_using(*key) => None,
                 // Wait until the replica server has closed the files.
                 ReplicaAction::Delete
                     if open.contains(key) || self.specs.contains_key(key) || self.deleted.contains(key) =>

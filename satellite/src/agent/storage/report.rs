@@ -192,8 +192,17 @@ impl Storage {
             }
             status.unrecoverable = matches!(report.state, ReplicaState::Damaged(_) | ReplicaState::Missing);
         }
-        if let Some(progress) = self.backups.progress_of(key) {
+        if let Some(progress) = self
+            .backups
+            .progress_of(key)
+            .or_else(|| self.imports.progress_of(key))
+        {
             (status.done_bytes, status.total_bytes) = progress;
+        }
+        if let Some(Err(error)) = self.imports.outcome(key) {
+            status.state = Reported::Failed.into();
+            status.error.clone_from(error);
+            return Some(status);
         }
         if let Some((source, size)) = self.awaited_source(wanted) {
             match self.rebuilds.stage(&source) {

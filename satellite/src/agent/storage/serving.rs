@@ -60,7 +60,7 @@ impl Storage {
                     .store
                     .snapshot_path((source.volume, source.snapshot, source.replica))
             }),
-            downloaded: wanted.from_backup,
+            downloaded: wanted.awaits_data,
             snapshots: snapshots_with_action(&self.desired, key, SnapshotAction::Create),
             cache: report.cache,
         }

@@ -52,7 +52,7 @@ impl Storage {
     }
 
     /// Returns the snapshot replicas to compare, and the snapshot's size in bytes.
-    fn query_of(&self, request: &proto::FindChangedBlocks) -> Result<(Query, u64), String> {
+    pub(super) fn query_of(&self, request: &proto::FindChangedBlocks) -> Result<(Query, u64), String> {
         let to_message = |error: volume_row::RowError| error.to_string();
         let volume = volume_row::volume_id(&request.volume_id).map_err(to_message)?;
         let key = |snapshot: &str, replica: u32| -> Result<SnapshotReplicaKey, String> {

@@ -36,7 +36,8 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         lineage: Lineage::default(),
         action,
         source: None,
-        from_backup: false,
+        awaits_data: false,
+        import: None,
     };
     Desired {
         pools: BTreeMap::from([("sp01".to_owned(), spec)]),

@@ -273,7 +273,8 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
         lineage: Lineage(Uuid::nil()),
         action: ReplicaAction::Serve,
         source: None,
-        from_backup: false,
+        awaits_data: false,
+        import: None,
     };
     desired.replicas.insert((volume(), ReplicaId(7)), replica);
     let head = Base::Replica(volume(), ReplicaId(7));

@@ -15,7 +15,7 @@ const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The display of one transfer. The bar is removed when it is dropped.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     operation: String,
     display: Display,
 }
@@ -31,7 +31,7 @@ enum Display {
 }
 
 impl Progress {
-    pub(super) fn new(format: Format, operation: &str) -> Self {
+    pub(crate) fn new(format: Format, operation: &str) -> Self {
         let display = if format != Format::Table {
             Display::Hidden
         } else if std::io::stderr().is_terminal() {
@@ -51,7 +51,7 @@ impl Progress {
     }
 
     /// `total` is 0 while it is unknown.
-    pub(super) fn update(&mut self, done: u64, total: u64, status: &str) {
+    pub(crate) fn update(&mut self, done: u64, total: u64, status: &str) {
         let amount = match total {
             0 => String::new(),
             _ => format!("{} of {}, ", size::format(done), size::format(total)),

@@ -1,7 +1,7 @@
-//! The data of a replica that is being restored from a backup.
+//! The data of a replica that is being restored from a backup, or imported.
 //!
-//! The download goes to the file or thin volume that an unfinished replica has. The replica server adds the
-//! metadata only after the download is flushed, so a partial replica is never served, found or adopted.
+//! The data goes to the file or thin volume that an unfinished replica has. The replica server adds the metadata
+//! only after the data is flushed, so a partial replica is never served, found or adopted.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -16,31 +16,31 @@ use crate::pool::lvm::ThinError;
 use crate::pool::lvm::thin_volumes::{Part, ThinStore};
 use crate::snapshot::reader::SnapshotFile;
 
-/// Where a replica is to be restored.
+/// The location of a replica that awaits its data.
 #[derive(Clone, Debug)]
-pub(super) struct RestoreTarget {
-    store: ReplicaStore,
-    pub(super) key: Key,
-    size: u64,
+pub(crate) struct UnfinishedReplica {
+    pub(crate) store: ReplicaStore,
+    pub(crate) key: Key,
+    pub(crate) size: u64,
 }
 
 /// The open data of an unfinished replica.
 #[derive(Debug)]
-pub(super) struct RestoreFile {
-    file: SnapshotFile,
+pub(crate) struct UnfinishedData {
+    pub(crate) file: SnapshotFile,
     path: PathBuf,
     /// An earlier attempt may have written to it.
     is_resumed: bool,
 }
 
-impl RestoreTarget {
-    pub(super) fn new(store: ReplicaStore, key: Key, size: u64) -> Self {
+impl UnfinishedReplica {
+    pub(crate) fn new(store: ReplicaStore, key: Key, size: u64) -> Self {
         Self { store, key, size }
     }
 
     /// Opens or creates the unfinished data. Returns `None` if the replica is complete: it may hold newer data
-    /// than the backup.
-    pub(super) fn open(&self) -> Result<Option<RestoreFile>, String> {
+    /// than the backup or the image.
+    pub(crate) fn open(&self) -> Result<Option<UnfinishedData>, String> {
         let prepared = match &self.store {
             ReplicaStore::Directory(pool) => self.prepare_file(pool)?,
             ReplicaStore::Thin(store) => self.prepare_thin(store).map_err(|error| error.to_string())?,
@@ -51,7 +51,7 @@ impl RestoreTarget {
         let opened =
             SnapshotFile::open_to_write(&path).and_then(|mut file| file.resize(self.size).map(|()| file));
         let file = opened.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-        Ok(Some(RestoreFile {
+        Ok(Some(UnfinishedData {
             file,
             path,
             is_resumed,
@@ -66,6 +66,10 @@ impl RestoreTarget {
             return Ok(None);
         }
         files.prepare().map_err(|error| error.to_string())?;
+        // The satellite may have stopped between the two renames that complete a replica.
+        if !path.try_exists().map_err(failed)? && files.data.try_exists().map_err(failed)? {
+            std::fs::rename(&files.data, &path).map_err(failed)?;
+        }
         match OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -98,16 +102,16 @@ impl RestoreTarget {
     }
 }
 
-impl RestoreFile {
-    /// Makes the download durable.
-    pub(super) fn flush(&self) -> Result<(), String> {
+impl UnfinishedData {
+    /// Makes the data durable.
+    pub(crate) fn flush(&self) -> Result<(), String> {
         self.file
             .flush()
             .map_err(|error| format!("cannot flush {}: {error}", self.path.display()))
     }
 }
 
-impl stor_backup::Sink for RestoreFile {
+impl stor_backup::Sink for UnfinishedData {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.file.write(ByteRange::new(offset, data.len() as u64), data)
     }

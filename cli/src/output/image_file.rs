@@ -1,4 +1,4 @@
-//! The file that `backup export` writes. It has its final name only once it is complete and durable.
+//! The file that an export writes. It has its final name only once it is complete and durable.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +14,7 @@ use crate::output::note;
 
 /// A sparse file under a temporary name, which is removed on drop.
 #[derive(Debug)]
-pub(super) struct ImageFile {
+pub(crate) struct ImageFile {
     path: PathBuf,
     temporary: PathBuf,
     overwrite: bool,
@@ -25,13 +25,13 @@ fn exists(path: &Path) -> Failure {
         .help("pass --force to replace it")
 }
 
-pub(super) fn write_failure(path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn write_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::failed(format!("cannot write {}: {error}", path.display()))
 }
 
 impl ImageFile {
     /// Fails if an export may not replace what is at `path`.
-    pub(super) fn check(path: &Path, overwrite: bool) -> Result<(), Failure> {
+    pub(crate) fn check(path: &Path, overwrite: bool) -> Result<(), Failure> {
         match path.symlink_metadata() {
             // A rename would replace a device node or a link, instead of writing to what it stands for.
             Ok(found) if !found.is_file() => Err(Failure::new(
@@ -46,7 +46,7 @@ impl ImageFile {
     }
 
     /// Creates the temporary file as one hole of `size` bytes.
-    pub(super) fn create(path: &Path, size: u64, overwrite: bool) -> Result<(Self, File), Failure> {
+    pub(crate) fn create(path: &Path, size: u64, overwrite: bool) -> Result<(Self, File), Failure> {
         let temporary = path.with_file_name(format!("stor-export.{}.part", std::process::id()));
         let file = File::options()
             .write(true)
@@ -63,8 +63,13 @@ impl ImageFile {
         Ok((image, file))
     }
 
+    /// The name of the file until it is committed.
+    pub(crate) fn temporary(&self) -> &Path {
+        &self.temporary
+    }
+
     /// Gives the file its final name. The caller has synced its data.
-    pub(super) fn commit(self) -> Result<(), Failure> {
+    pub(crate) fn commit(self) -> Result<(), Failure> {
         let (from, to) = (&self.temporary, &self.path);
         let renamed = if self.overwrite {
             fs::rename(from, to)

@@ -1,0 +1,277 @@
+//! `storctl volume import`.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::ValueHint;
+use futures_util::{StreamExt as _, stream};
+use stor_api::client::Error;
+use stor_api::objects::VolumeState;
+use stor_api::size;
+use stor_api::transfer::{
+    ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
+};
+use stor_encryption::{Cipher, DataKey};
+use stor_input::disk_image::{self, Format};
+use tokio::sync::mpsc;
+
+use super::session::{MAX_POLL_INTERVAL, Session};
+use super::source::Source;
+use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, qemu_img};
+use crate::commands::completion;
+use crate::commands::volume::placement::PlacementArgs;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::key_file::KeyFile;
+use crate::parse::{self, VolumeSize};
+
+/// How long an import waits for an abandoned one to release the name.
+const NAME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `volume import`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ImportArgs {
+    /// Name of the new volume
+    #[arg(value_parser = parse::volume_name)]
+    name: String,
+    /// Image file or block device; `-` reads standard input
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+    /// Size of the volume; without it, a pipe is first copied to a temporary file [default: the size of the image]
+    #[arg(long, value_parser = parse::volume_size)]
+    size: Option<VolumeSize>,
+    /// Logical sector size: 512 or 4096 [default: what the image needs, otherwise from the class, otherwise 4096]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse_sector)]
+    sector_size: Option<u32>,
+    /// Format of the image; qcow2 and vmdk need qemu-img [default: detected from the contents]
+    #[arg(long, ignore_case = true)]
+    format: Option<FormatArg>,
+    /// Read the backing files and extents that a qcow2 or VMDK image names; only for an image that you trust
+    #[arg(long)]
+    allow_external_files: bool,
+    /// Encrypt the volume; the data is encrypted before it leaves this machine
+    #[arg(long, requires = "key_file")]
+    encrypt: bool,
+    /// File with the key or passphrase of the new volume
+    #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = ValueHint::FilePath)]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    placement: PlacementArgs,
+    /// Tenant that owns the volume [default: the tenant of your token, if any]
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
+    tenant: Option<String>,
+}
+
+/// What the reading thread found.
+struct Contents {
+    length: u64,
+    /// The checksum of the image.
+    plain: ContentChecksum,
+    /// The checksum of what the nodes store, if that is ciphertext.
+    encrypted: Option<ContentChecksum>,
+}
+
+pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
+    let name = &args.name;
+    let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
+    // Fail before a pipe is consumed or an image is converted.
+    match context.client.volume(name).await {
+        Ok(volume) if !matches!(volume.state, VolumeState::Creating | VolumeState::Deleting) => {
+            return Err(
+                Failure::new(Exit::Conflict, format!("volume {name} already exists"))
+                    .help("an import creates a new volume; choose another name"),
+            );
+        }
+        Ok(_) | Err(Error::NotFound { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let source = open_raw(context, &args).await?;
+    let mut volume = args
+        .placement
+        .request(name.clone(), size_of(&source, args.size)?, args.tenant)?;
+    volume.sector_size = sector_size(context, &source, args.sector_size);
+    if let Some(key_file) = &key_file {
+        volume.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+    }
+    let session = Session::new(context, format!("import of volume {name}"));
+    let request = ImportRequest::new(session.id.clone(), volume);
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_import(&request).await?);
+    }
+    let file = source.name.clone();
+    let work = async {
+        let transfer = start(&session, &request).await?;
+        let cipher = cipher(&transfer, key_file.as_ref())?;
+        let (contents, data_bytes) = upload(&session, source, transfer.size_bytes, cipher).await?;
+        let stored = contents.encrypted.as_ref().unwrap_or(&contents.plain);
+        let summary = ImportSummary::new(stored.to_hex(), contents.length);
+        session
+            .retry(async || session.client.finish_import(&session.id, &summary).await)
+            .await?;
+        session
+            .wait_for(TransferState::Complete, "verifying the replicas")
+            .await?;
+        Ok(Summary {
+            name: transfer.volume,
+            file,
+            sector_size: transfer.sector_size,
+            size_bytes: transfer.size_bytes,
+            image_bytes: contents.length,
+            data_bytes,
+            checksum: contents.plain.to_hex(),
+        })
+    };
+    context.out.object(&session.run(work).await?, |done| {
+        format!(
+            "volume {name} imported from {}: {} with {} of data and {}-byte sectors\nverified checksum: {}\n",
+            done.file,
+            size::format(done.size_bytes),
+            size::format(done.data_bytes),
+            done.sector_size,
+            done.checksum
+        )
+    })
+}
+
+/// Opens the image as raw data. It has a length unless `--size` is given.
+async fn open_raw(context: &Context, args: &ImportArgs) -> Result<Source, Failure> {
+    let path = args.file.clone();
+    let mut source = blocking(move || Source::open(&path)).await?;
+    let format = args
+        .format
+        .map_or_else(|| disk_image::format(&source.head), Format::from);
+    if let Some(reference) =
+        disk_image::external_reference(&source.head, format).filter(|_| !args.allow_external_files)
+    {
+        return Err(Failure::new(Exit::Usage, format!("{} refers to {reference}", source.name))
+            .detail("An image can name any file or network address, whose contents would end up in the volume.")
+            .help("if you trust the image, pass --allow-external-files"));
+    }
+    if format != Format::Raw {
+        qemu_img::check_installed().await?;
+    }
+    if source.length.is_none() && (format != Format::Raw || args.size.is_none()) {
+        context
+            .out
+            .remark(&format!("copying {} to a temporary file", source.name));
+        source = blocking(move || source.spool()).await?;
+    }
+    if format == Format::Raw {
+        return Ok(source);
+    }
+    context.out.remark(&format!(
+        "converting the {} image to a temporary file",
+        qemu_img::name(format)
+    ));
+    qemu_img::to_raw(source, format).await
+}
+
+fn too_large(name: &str, size: u64) -> Failure {
+    Failure::new(
+        Exit::Usage,
+        format!("{name} is larger than the volume size of {size} bytes"),
+    )
+    .help("pass a larger --size, or none; a volume has at most 64 TiB")
+}
+
+fn size_of(source: &Source, requested: Option<VolumeSize>) -> Result<u64, Failure> {
+    let length = source.length.unwrap_or(0);
+    let size = requested
+        .map(|size| size.bytes)
+        .or(volume_size(length))
+        .unwrap_or(size::MAX_VOLUME);
+    if length > size {
+        Err(too_large(&source.name, size))
+    } else {
+        Ok(size)
+    }
+}
+
+fn sector_size(context: &Context, source: &Source, requested: Option<u32>) -> Option<u32> {
+    let Some(hint) = disk_image::sector_hint(&source.head) else {
+        return requested;
+    };
+    let (needed, evidence) = (hint.bytes, hint.evidence);
+    match requested {
+        None => context.out.remark(&format!("using {needed}-byte sectors, because the image has {evidence} for them")),
+        Some(bytes) if bytes != needed => context.out.remark(&format!(
+            "the image has {evidence} for {needed}-byte sectors, which may not work with --sector-size {bytes}"
+        )),
+        Some(_) => {}
+    }
+    requested.or(Some(needed))
+}
+
+async fn start(session: &Session<'_>, request: &ImportRequest) -> Result<Transfer, Failure> {
+    let started = Instant::now();
+    loop {
+        let result = session
+            .retry(async || session.client.start_import(request).await)
+            .await;
+        match result.as_ref().err().and_then(|failure| failure.problem.as_ref()) {
+            Some(problem) if problem.code() == NAME_BUSY && started.elapsed() < NAME_TIMEOUT => {
+                session.report(0, 0, &format!("waiting: {}", problem.title));
+            }
+            _ => return result,
+        }
+        tokio::time::sleep(MAX_POLL_INTERVAL).await;
+    }
+}
+
+/// Sends the image. Returns its contents and the number of bytes sent.
+async fn upload(
+    session: &Session<'_>,
+    source: Source,
+    size: u64,
+    cipher: Option<Cipher>,
+) -> Result<(Contents, u64), Failure> {
+    let (sender, mut chunks) = mpsc::channel(1);
+    let reader = blocking(move || read_chunks(&source, size, cipher.as_ref(), &sender));
+    let write = async |Chunk { offset, data }| {
+        session
+            .retry(async || session.client.write_chunk(&session.id, offset, &data).await)
+            .await?;
+        Ok::<_, Failure>((offset, data.len() as u64))
+    };
+    let writes = stream::poll_fn(|context| chunks.poll_recv(context)).map(&write);
+    let (mut writes, mut sent) = (writes.buffered(CHUNKS_IN_FLIGHT), 0);
+    while let Some(written) = writes.next().await {
+        let (offset, length) = written?;
+        sent += length;
+        session.report(offset + length, size, "sending");
+    }
+    Ok((reader.await?, sent))
+}
+
+fn read_chunks(
+    source: &Source,
+    size: u64,
+    cipher: Option<&Cipher>,
+    chunks: &mpsc::Sender<Chunk>,
+) -> Result<Contents, Failure> {
+    let (mut plain, mut encrypted) = (ContentChecksum::default(), ContentChecksum::default());
+    let length = source.read(|start, window| {
+        if start + window.len() as u64 > size {
+            return Err(too_large(&source.name, size));
+        }
+        for run in data_runs(window) {
+            let offset = start + run.start as u64;
+            let mut data = window.get(run).unwrap_or_default().to_vec();
+            data.resize(data.len().next_multiple_of(4096), 0);
+            plain.update(offset, &data);
+            if let Some(cipher) = cipher {
+                cipher.encrypt(offset, &mut data);
+                encrypted.update(offset, &data);
+            }
+            chunks
+                .blocking_send(Chunk { offset, data })
+                .map_err(|_| Failure::failed("the import has ended"))?;
+        }
+        Ok(())
+    })?;
+    Ok(Contents {
+        length,
+        plain,
+        encrypted: cipher.map(|_| encrypted),
+    })
+}

@@ -1,0 +1,232 @@
+//! The start and the end of imports and exports.
+
+use stor_api::transfer::{IMAGE_BYTES_PROPERTY, is_padded};
+use uuid::Uuid;
+
+use super::recovery::ensure_verified;
+use super::{Apply, ApplyResult, Severity, json};
+use crate::command::{NewSnapshot, NewVolume};
+use crate::feature_version::VOLUME_FORMATS;
+use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::query::integer;
+use crate::row::{Volume, VolumePhase};
+use crate::transfer::{self, Transfer};
+use crate::{load, snapshot, sql};
+
+/// Maximum number of transfers of one tenant, or of volumes without a tenant.
+const MAX_TRANSFERS: usize = 64;
+
+fn object(id: Uuid) -> Object {
+    Object::new(Kind::Transfer, id.to_string())
+}
+
+impl Apply<'_> {
+    pub(super) async fn start_import(&mut self, id: Uuid, new: &NewVolume) -> ApplyResult {
+        let object = Object::new(Kind::Volume, &new.name);
+        self.require_feature_version(VOLUME_FORMATS, &object)?;
+        if self.is_started(id, &new.name).await? {
+            return Ok(Outcome::Unchanged);
+        }
+        let existing = load::volume_named(self.conn, &new.name).await?;
+        if let Some(volume) = existing.filter(|volume| volume.phase != VolumePhase::Deleting) {
+            self.reject_foreign_volume(&volume)?;
+            let difference = "an import needs a new volume".to_owned();
+            return Err(Rejected::Exists { object, difference }.into());
+        }
+        self.require_transfer_slot(new.spec.tenant.as_ref(), object)
+            .await?;
+        self.create_volume(new).await?;
+        if !self.dry_run {
+            // Otherwise the CSI driver would be free to format it.
+            self.set_unformatted(new.id, false).await?;
+            self.insert_transfer(&Transfer {
+                id,
+                volume: new.id,
+                snapshot: None,
+                is_temporary: false,
+                tenant: new.spec.tenant.clone(),
+                checksum: None,
+            })
+            .await?;
+        }
+        Ok(Outcome::Created)
+    }
+
+    pub(super) async fn start_export(
+        &mut self,
+        id: Uuid,
+        source: &NewSnapshot,
+        is_temporary: bool,
+    ) -> ApplyResult {
+        let object = Object::new(Kind::Volume, &source.volume);
+        self.require_feature_version(VOLUME_FORMATS, &object)?;
+        if self.is_started(id, &source.volume).await? {
+            return Ok(Outcome::Unchanged);
+        }
+        let label = super::snapshot::object(&source.volume, &source.name);
+        let existing = snapshot::snapshot_named(self.conn, &source.volume, &source.name).await?;
+        let existing = existing.filter(|found| self.can_see(found.tenant.as_deref()));
+        let (volume, tenant) = match existing {
+            Some(_) if is_temporary => {
+                let difference = "it does not belong to this export".to_owned();
+                return Err(Rejected::Exists {
+                    object: label,
+                    difference,
+                }
+                .into());
+            }
+            None if is_temporary => {
+                let volume = self.source_volume(source).await?;
+                (volume.row.volume, volume.spec.tenant)
+            }
+            Some(found) if found.id == source.id => (found.volume, found.tenant),
+            _ => return Err(Rejected::NotFound { object: label }.into()),
+        };
+        self.require_transfer_slot(tenant.as_ref(), object).await?;
+        if is_temporary {
+            // The snapshot is alone in its group, so they can share an ID.
+            self.create_snapshots(source.id.0, std::slice::from_ref(source))
+                .await?;
+        }
+        if !self.dry_run {
+            self.insert_transfer(&Transfer {
+                id,
+                volume,
+                snapshot: Some(source.id),
+                is_temporary,
+                tenant,
+                checksum: None,
+            })
+            .await?;
+        }
+        Ok(Outcome::Created)
+    }
+
+    /// Whether the command repeats the one that started the transfer `id` of the volume `name`.
+    async fn is_started(&mut self, id: Uuid, name: &str) -> ApplyResult<bool> {
+        let Some(transfer) = transfer::transfer(self.conn, id).await? else {
+            return Ok(false);
+        };
+        if self
+            .volume_named(name)
+            .await?
+            .is_some_and(|volume| volume.row.volume == transfer.volume)
+        {
+            return Ok(true);
+        }
+        let difference = "it belongs to another volume".to_owned();
+        Err(Rejected::Exists {
+            object: object(id),
+            difference,
+        }
+        .into())
+    }
+
+    async fn require_transfer_slot(&mut self, tenant: Option<&String>, object: Object) -> ApplyResult<()> {
+        let all = transfer::transfers(self.conn).await?;
+        if all.iter().filter(|one| one.tenant.as_ref() == tenant).count() < MAX_TRANSFERS {
+            return Ok(());
+        }
+        let state =
+            format!("cannot be transferred while {MAX_TRANSFERS} other imports and exports are running");
+        Err(Rejected::State { object, state }.into())
+    }
+
+    async fn insert_transfer(&mut self, transfer: &Transfer) -> ApplyResult<()> {
+        sqlx::query(sql::INSERT_TRANSFER)
+            .bind(transfer.id.to_string())
+            .bind(transfer.volume.to_string())
+            .bind(transfer.snapshot.map(|id| id.to_string()))
+            .bind(transfer.is_temporary)
+            .bind(&transfer.tenant)
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+
+    async fn require_transfer(&mut self, id: Uuid) -> ApplyResult<(Transfer, Option<Volume>)> {
+        let found = transfer::transfer(self.conn, id).await?;
+        let found = found.filter(|transfer| self.can_see(transfer.tenant.as_deref()));
+        let transfer = found.ok_or_else(|| Rejected::NotFound { object: object(id) })?;
+        let volume = load::volume(self.conn, transfer.volume).await?;
+        Ok((transfer, volume))
+    }
+
+    pub(super) async fn finish_import(&mut self, id: Uuid, checksum: &str, image_bytes: u64) -> ApplyResult {
+        let (transfer, volume) = self.require_transfer(id).await?;
+        if transfer.checksum.as_deref() == Some(checksum) {
+            return Ok(Outcome::Unchanged);
+        }
+        let is_open = |volume: &Volume| {
+            transfer.imports(volume.row.volume) && transfer.checksum.is_none() && volume.is_importing()
+        };
+        let Some(mut volume) = volume.filter(is_open) else {
+            let state = "is not an import that accepts data".to_owned();
+            return Err(Rejected::State {
+                object: object(id),
+                state,
+            }
+            .into());
+        };
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        sqlx::query(sql::SET_TRANSFER_CHECKSUM)
+            .bind(checksum)
+            .bind(id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        if is_padded(image_bytes, volume.row.size) {
+            volume
+                .properties
+                .insert(IMAGE_BYTES_PROPERTY.to_owned(), image_bytes.to_string());
+            sqlx::query(sql::SET_VOLUME_PROPERTIES)
+                .bind(json(&volume.properties)?)
+                .bind(integer(self.index))
+                .bind(transfer.volume.to_string())
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        self.touch_replica_nodes(&volume).await?;
+        Ok(Outcome::Changed)
+    }
+
+    pub(super) async fn end_transfer(&mut self, id: Uuid, is_expired: bool) -> ApplyResult {
+        let (transfer, volume) = self.require_transfer(id).await?;
+        let mut consequence = None;
+        match (transfer.snapshot, &volume) {
+            (None, Some(volume)) if volume.phase == VolumePhase::Creating => {
+                // After a catalogue restore, only the nodes know whether the import was completed.
+                ensure_verified(volume)?;
+                if volume.is_importing() {
+                    self.delete_volume(&volume.name, None, false).await?;
+                    consequence = Some(("import", "the incomplete volume"));
+                }
+            }
+            (Some(id), _) if transfer.is_temporary && snapshot::snapshot(self.conn, id).await?.is_some() => {
+                self.delete_snapshot(id, None).await?;
+                consequence = Some(("export", "its temporary snapshot"));
+            }
+            _ => {}
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        sqlx::query(sql::DELETE_TRANSFER)
+            .bind(id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        if let (true, Some((kind, deleted)), Some(Volume { name, .. })) = (is_expired, consequence, &volume) {
+            let message =
+                format!("The client of the {kind} of volume {name} stopped, so {deleted} is deleted.");
+            self.event(
+                Severity::Warning,
+                "transfer-abandoned",
+                &Object::new(Kind::Volume, name),
+                &message,
+            )
+            .await?;
+        }
+        Ok(Outcome::Changed)
+    }
+}

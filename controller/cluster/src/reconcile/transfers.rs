@@ -1,0 +1,27 @@
+//! The end of imports and exports whose clients have stopped.
+
+use stor_catalogue::{Action, load, transfer};
+
+use crate::cluster::{Cluster, ClusterError};
+
+/// Returns the commands that end the transfers whose leases have expired.
+pub(super) async fn expire(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    let all = transfer::transfers(view.rows()).await?;
+    cluster.leases.retain(|id| all.iter().any(|one| one.id == id));
+    // A restored catalogue may list an import that was completed long ago.
+    let is_recovering = !all.is_empty() && load::must_retain(view.rows()).await?;
+    let mut actions = Vec::new();
+    for id in all.iter().map(|one| one.id) {
+        if is_recovering {
+            cluster.leases.renew(id);
+        } else if cluster.leases.silence(id, cluster.time_as_leader())
+            >= cluster.policy.timeouts.transfer_lease
+        {
+            // If the command is rejected, it is repeated after another lease.
+            cluster.leases.renew(id);
+            actions.push(Action::EndTransfer { id, is_expired: true });
+        }
+    }
+    Ok(actions)
+}
