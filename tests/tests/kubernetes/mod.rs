@@ -9,6 +9,7 @@
     clippy::print_stdout
 )]
 
+mod backups;
 mod clusters;
 mod crashes;
 mod data;
