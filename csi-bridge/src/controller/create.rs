@@ -4,7 +4,7 @@
 //! Kubernetes forgets a volume after an error code that means "nothing was created". Requests that cannot be
 //! satisfied are therefore rejected before anything is created. Once the volume exists, errors use a code
 //! that makes Kubernetes retry. The volume is not deleted here, because it may already be in use. The only
-//! exception is an unknown schedule: see [`super::schedule`].
+//! exception is an unusable schedule: see [`super::schedule`].
 
 use std::collections::HashMap;
 

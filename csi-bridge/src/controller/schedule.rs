@@ -14,7 +14,7 @@ use crate::status_codes::status;
 
 impl Controller {
     /// Checks with a dry run that the new volume `name` can join its schedule. Deletes the volume if the
-    /// schedule does not exist. The caller holds the volume's lock.
+    /// schedule rejects it. The caller holds the volume's lock.
     pub(super) async fn check_schedule(&self, name: &str, parameters: &Parameters) -> Result<(), Status> {
         let Some(schedule) = parameters.properties.get(SCHEDULE_PROPERTY) else {
             return Ok(());
@@ -33,7 +33,7 @@ impl Controller {
             ..VolumeChange::default()
         };
         let planned = self.client.plan(&Wish::ChangeVolume { name, change }).await;
-        let Err(rejection @ Error::NotFound { .. }) = planned else {
+        let Some(rejection) = planned.err().filter(is_rejected_by_schedule) else {
             return Ok(());
         };
         let message = format!(
@@ -48,4 +48,11 @@ impl Controller {
             )),
         })
     }
+}
+
+/// Whether the schedule does not exist, or backs up to a remote that the tenant may not use. The latter has
+/// the same code as a conflict with the volume's state, so only the object in the title tells them apart.
+fn is_rejected_by_schedule(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. })
+        || matches!(error, Error::Conflict(problem) if problem.title.starts_with("schedule "))
 }
