@@ -10,6 +10,7 @@
 mod controller;
 mod fields;
 mod identity;
+mod key_secret;
 mod node;
 mod operation_lock;
 mod serve;

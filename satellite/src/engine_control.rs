@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stor_attach_token::AttachToken;
+use stor_encryption::DataKey;
 use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage, SnapshotTask};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, VolumeId};
 use stor_replication::latency::Histogram;
@@ -37,8 +38,11 @@ impl Features {
     /// The engine's data thread reports every [`HEARTBEAT`], so silence means that it hangs.
     pub const HEARTBEAT: Self = Self(1);
 
+    /// The engine understands [`Config::encryption`]. Any other engine would store plaintext.
+    pub const ENCRYPTION: Self = Self(1 << 1);
+
     /// Every feature of this version.
-    pub const SUPPORTED: Self = Self::HEARTBEAT;
+    pub const SUPPORTED: Self = Self(Self::HEARTBEAT.0 | Self::ENCRYPTION.0);
 
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
@@ -151,6 +155,9 @@ pub struct Config {
     /// key would pick a winner between two differing replicas.
     #[serde(default, rename = "comparison")]
     pub scrub: Option<ScrubTask>,
+    /// Set if the volume is encrypted and the engine has a device. Only the first configuration counts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encryption: Option<Encryption>,
     /// The attach token that opens the replicas. It is renewed as long as the volume is attached.
     #[serde(default)]
     #[serde(rename = "right")]
@@ -183,6 +190,30 @@ pub struct Config {
     /// What the agent supports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub features: Features,
+}
+
+/// How an engine encrypts the data of its local clients.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Encryption {
+    /// `None` if the agent does not have the key. A running engine continues, but a new one exits.
+    pub key: Option<ExposedKey>,
+}
+
+/// A data key that is serialized without protection. Its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ExposedKey(pub DataKey);
+
+impl Serialize for ExposedKey {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0.expose())
+    }
+}
+
+impl<'de> Deserialize<'de> for ExposedKey {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let key = DataKey::from_exposed(&String::deserialize(deserializer)?);
+        key.map(Self).map_err(serde::de::Error::custom)
+    }
 }
 
 /// A secondary attachment: a node that shares the volume and forwards its I/O to the primary.

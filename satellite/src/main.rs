@@ -44,7 +44,7 @@ enum Command {
     /// removes the volumes' devices first. The volumes stay attached, and their devices are re-created at the
     /// next start.
     #[command(after_help = "Example:\n  stor-satellite run --config /etc/stor/satellite.toml")]
-    Run(Run),
+    Run(Box<Run>),
     /// Serve one attached volume. The agent starts this command; do not run it manually.
     #[command(hide = true)]
     Engine(Engine),
@@ -106,6 +106,9 @@ struct Run {
         default_value = "/dev/stor"
     )]
     device_dir: PathBuf,
+    /// Directory with the key files of encrypted volumes; by default, `keys` in the state directory.
+    #[arg(long, env = "STOR_KEY_DIR", value_name = "DIR")]
+    key_dir: Option<PathBuf>,
     /// Use only these transports: ublk, nbd, fuse, socket.
     #[arg(long, env = "STOR_TRANSPORTS", value_name = "LIST", value_parser = transport_list)]
     transports: Option<Vec<TransportList>>,
@@ -193,7 +196,7 @@ fn main() -> ExitCode {
     let done = match cli.command {
         Command::Run(run) if cli.check_config => run.check(&arguments),
         Command::Engine(_) if cli.check_config => Ok(()),
-        Command::Run(run) => run_agent(run),
+        Command::Run(run) => run_agent(*run),
         Command::Engine(engine) => run_engine(&engine),
     };
     match done {
@@ -269,6 +272,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         data_listen: run.data_listen,
         data_address,
         device_dir: run.device_dir,
+        key_dir: run.key_dir,
         transports: run
             .transports
             .map(|lists| lists.into_iter().flat_map(|list| list.0).collect()),

@@ -215,6 +215,7 @@ impl Engine {
             limits: Limits::default(),
             snapshot: None,
             scrub: None,
+            encryption: None,
             attach_token: token,
             identity,
             plain: storage.plaintext,

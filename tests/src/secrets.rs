@@ -1,6 +1,7 @@
 //! Leak detection: collects the secrets of a cluster and searches for them where they must not appear.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,6 +10,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context as _, bail, ensure};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 
 /// Interval between scans of the machine's processes. Most commands run longer than this.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,7 +87,7 @@ impl Secrets {
         Ok(())
     }
 
-    /// Checks every file below `dir` that `filter` accepts. Returns the number of bytes scanned.
+    /// Checks every file below `dir` that `filter` accepts. Returns their total size.
     pub fn check_not_below(&self, dir: &Path, filter: &dyn Fn(&Path) -> bool) -> anyhow::Result<usize> {
         let mut bytes = 0;
         for entry in fs::read_dir(dir).with_context(|| format!("listing {}", dir.display()))? {
@@ -92,12 +95,29 @@ impl Secrets {
             if path.is_dir() {
                 bytes += self.check_not_below(&path, filter)?;
             } else if path.is_file() && filter(&path) {
-                let content = fs::read(&path)?;
-                self.check_not_in(&path.display().to_string(), &content)?;
-                bytes += content.len();
+                bytes += self.check_not_in_file(&path)?;
             }
         }
         Ok(bytes)
+    }
+
+    /// Returns the size of the file. Skips its holes, because a replica's metadata file has gigabytes of them.
+    fn check_not_in_file(&self, path: &Path) -> anyhow::Result<usize> {
+        // A secret may start or end with zeroes that lie in a hole.
+        let margin = self.0.iter().map(|(_, secret)| secret.len() as u64).max();
+        let margin = margin.unwrap_or(0);
+        let (file, mut end) = (fs::File::open(path)?, 0);
+        loop {
+            let data = match seek(&file, SeekFrom::Data(end)) {
+                Err(Errno::NXIO) => return Ok(usize::try_from(file.metadata()?.len())?),
+                found => found?,
+            };
+            end = seek(&file, SeekFrom::Hole(data))?;
+            let start = seek(&file, SeekFrom::Start(data.saturating_sub(margin)))?;
+            let mut content = Vec::new();
+            (&file).take(end + margin - start).read_to_end(&mut content)?;
+            self.check_not_in(&format!("{} from byte {start}", path.display()), &content)?;
+        }
     }
 }
 

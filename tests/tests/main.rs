@@ -6,6 +6,7 @@ mod backups;
 mod catalogue;
 mod clients;
 mod console;
+mod encryption;
 mod faults;
 mod kernel;
 mod kubernetes;

@@ -97,7 +97,7 @@ impl Controller {
             match attachment.state {
                 // A suspended attachment counts as attached: its I/O blocks until the replicas are back. So
                 // does a failed one: if leftovers on the node block the device, they are removed only when
-                // the kubelet requests the volume.
+                // the kubelet requests the volume, and only that request carries the key of an encrypted volume.
                 AttachmentState::Attached | AttachmentState::Suspended | AttachmentState::Failed => {
                     return Ok(HashMap::new());
                 }

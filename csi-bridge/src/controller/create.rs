@@ -108,7 +108,8 @@ impl Controller {
             None => {
                 let bytes = bytes(range, DEFAULT_VOLUME_SIZE)?;
                 let zone = request.accessibility_requirements.as_ref().and_then(zone);
-                self.create_new(name, bytes, parameters, zone).await?;
+                self.create_new(name, bytes, parameters, zone, &request.secrets)
+                    .await?;
                 bytes
             }
             Some(None) => {
@@ -118,10 +119,14 @@ impl Controller {
             }
             Some(Some(Source::Snapshot(of))) => {
                 if let Some(backup) = BackupId::parse(&of.snapshot_id) {
-                    let (job, bytes) = self.restore_job(backup, name, range, restore).await?;
+                    let (job, bytes) = self
+                        .restore_job(backup, name, range, parameters.encrypted, restore)
+                        .await?;
                     return Ok((bytes, Some(job)));
                 }
                 let snapshot = self.snapshot(&of.snapshot_id).await?;
+                self.check_source_volume(&snapshot.volume, parameters.encrypted)
+                    .await?;
                 let bytes = at_least(range, snapshot.size_bytes)?;
                 let result = self
                     .client
@@ -136,6 +141,7 @@ impl Controller {
             }
             Some(Some(Source::Volume(of))) => {
                 let from = self.volume(&of.volume_id).await?;
+                self.check_source_volume(&from.name, parameters.encrypted).await?;
                 let bytes = at_least(range, from.size_bytes)?;
                 if !self.is_being_cloned(&from.name, name).await? {
                     self.check_placement(name, bytes, parameters).await?;
@@ -158,9 +164,13 @@ impl Controller {
         bytes: u64,
         parameters: &Parameters,
         zone: Option<&String>,
+        secret: &HashMap<String, String>,
     ) -> Result<(), Status> {
         let mut request = VolumeRequest::from(self.spec(name, bytes, parameters, zone));
         request.sector_size = parameters.sector_size;
+        if parameters.encrypted {
+            return self.create_encrypted(request, secret).await;
+        }
         let result = self.client.create_volume_with(&request).await;
         result.map(drop).map_err(|error| status(&error))
     }

@@ -13,6 +13,7 @@ mod capacity;
 #[cfg(test)]
 mod compatibility_tests;
 mod create;
+mod encryption;
 mod group_snapshots;
 mod modify;
 mod names;

@@ -37,6 +37,7 @@ pub(super) struct Parameters {
     pub(super) together: Option<String>,
     pub(super) min_in_sync: Option<u8>,
     pub(super) sector_size: Option<u32>,
+    pub(super) encrypted: bool,
     /// Passed to the node plugin, which creates the file system.
     pub(super) mkfs_options: Option<String>,
     /// Properties to store with the volume: its claim and its schedule.
@@ -67,6 +68,7 @@ impl Parameters {
             class: Some(class),
             min_in_sync: self.min_in_sync,
             sector_size: self.sector_size,
+            encrypted: self.encrypted,
             mkfs_options: self.mkfs_options.take(),
             properties: std::mem::take(&mut self.properties),
             ..Self::default()
@@ -107,6 +109,7 @@ impl Parameters {
                         .transpose()
                         .map_err(Status::invalid_argument)?;
                 }
+                "encrypted" => parsed.encrypted = switch(name, value)?,
                 "mkfsOptions" | "fsOpts" => parsed.mkfs_options = text(),
                 "schedule" if value.is_empty() => {}
                 "schedule" => {
@@ -116,7 +119,8 @@ impl Parameters {
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
-                         pool, replicas, tags, spread, together, minInSync, sectorSize, mkfsOptions and schedule"
+                         pool, replicas, tags, spread, together, minInSync, sectorSize, encrypted, mkfsOptions \
+                         and schedule"
                     )));
                 }
             }
@@ -140,6 +144,14 @@ fn object_name<'a>(kind: &str, value: &'a str) -> Result<&'a str, Status> {
     Err(Status::invalid_argument(format!(
         "invalid value for {kind}: {value:?}; expected a name from `storctl {kind} list`"
     )))
+}
+
+fn switch(name: &str, value: &str) -> Result<bool, Status> {
+    value.trim().to_ascii_lowercase().parse().map_err(|_| {
+        Status::invalid_argument(format!(
+            "invalid value for {name}: {value:?}; expected true or false"
+        ))
+    })
 }
 
 fn count(name: &str, value: &str) -> Result<u8, Status> {
@@ -259,6 +271,16 @@ mod tests {
             Parameters::default()
         );
         Parameters::of(&map(&[("schedule", "0 2 * * *")])).unwrap_err();
+    }
+
+    #[test]
+    fn encryption_is_never_dropped_silently() {
+        let mut parsed = Parameters::of(&map(&[("encrypted", "True")])).unwrap();
+        parsed.set_class("gold".to_owned());
+        assert!(parsed.encrypted);
+        for bad in ["", "yes"] {
+            Parameters::of(&map(&[("encrypted", bad)])).unwrap_err();
+        }
     }
 
     #[test]

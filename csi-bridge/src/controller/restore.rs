@@ -8,6 +8,7 @@ use tonic::{Code, Status};
 
 use super::Controller;
 use super::backup_id::BackupId;
+use super::encryption::check_source;
 use super::volumes::{at_least, bytes};
 use crate::status_codes::status;
 
@@ -19,6 +20,7 @@ impl Controller {
         id: BackupId<'_>,
         name: &str,
         range: Option<&csi::CapacityRange>,
+        encrypted: bool,
         spec: impl Fn(u64, u64) -> RestoreSpec,
     ) -> Result<(BackupJob, u64), Status> {
         let jobs = self.jobs(None).await?;
@@ -30,6 +32,7 @@ impl Controller {
             }
         }
         let backup = self.backup(id).await?.ok_or_else(|| self.backup_not_found(id))?;
+        check_source(backup.wrapped_key.is_some(), encrypted)?;
         let bytes = at_least(range, backup.size_bytes)?;
         let spec = spec(bytes, backup.size_bytes);
         let started = self

@@ -1,5 +1,6 @@
 //! Client for the local API of the node's satellite.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use crate::key_secret;
 use crate::wait::Poller;
 
 /// Timeout of a request to the satellite. The satellite responds from memory, except when it must ask the
@@ -91,6 +93,16 @@ impl Satellite {
 
     /// Waits until the volume serves I/O, and returns its device.
     pub(super) async fn device(&self, volume: &str, until: Instant) -> Result<Device, Status> {
+        self.unlocked_device(volume, &HashMap::new(), until).await
+    }
+
+    /// Like [`Self::device`], and gives the satellite the passphrase in `secret` if it needs one.
+    pub(super) async fn unlocked_device(
+        &self,
+        volume: &str,
+        secret: &HashMap<String, String>,
+        until: Instant,
+    ) -> Result<Device, Status> {
         let mut poller = Poller::new(until, format!("volume {volume}"));
         let attachment_deadline = Instant::now() + ATTACHMENT_TIMEOUT;
         loop {
@@ -112,6 +124,11 @@ impl Satellite {
                      nbd and fuse; run `storctl node describe` to see what is missing"
                 )));
             }
+            if reply.locked {
+                self.unlock(volume, secret).await?;
+                poller.wait("it is being unlocked").await?;
+                continue;
+            }
             if reply.device.is_empty() || !reply.serves {
                 let reason = if reply.reason.is_empty() {
                     "its device is being created"
@@ -131,6 +148,22 @@ impl Satellite {
             };
             device.check(volume)?;
             return Ok(device);
+        }
+    }
+
+    async fn unlock(&self, volume: &str, secret: &HashMap<String, String>) -> Result<(), Status> {
+        let request = local::UnlockRequest {
+            volume: volume.to_owned(),
+            passphrase: key_secret::passphrase(secret, "node-stage")?.to_vec(),
+        };
+        match self.check_response(self.client.clone().unlock(request).await) {
+            Err(refusal) if refusal.code() == Code::PermissionDenied => {
+                Err(Status::permission_denied(format!(
+                    "{}; check the node-stage Secret of its PersistentVolume",
+                    refusal.message()
+                )))
+            }
+            result => result.map(drop),
         }
     }
 

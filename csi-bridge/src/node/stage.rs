@@ -9,6 +9,7 @@
 //! After a crash during `mkfs`, the catalogue still lists the volume as unformatted, so the next staging
 //! formats it again, on any node.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -43,7 +44,7 @@ impl Node {
         let options = request.volume_context.get(MKFS_OPTIONS);
         let options = options.map_or("", String::as_str);
         tokio::select! {
-            staged = self.stage_at(volume, &staging, (access, options), &operation, until) => staged,
+            staged = self.stage_at(volume, &staging, (access, options), &request.secrets, &operation, until) => staged,
             reason = operation.cancelled() => Err(reason),
         }
     }
@@ -55,14 +56,19 @@ impl Node {
         volume: &str,
         staging: &Path,
         (access, options): (Access, &str),
+        secret: &HashMap<String, String>,
         operation: &Arc<Staging>,
         until: Instant,
     ) -> Result<(), Status> {
         let Some(mount) = access.mount else {
-            return self.satellite.device(volume, until).await.map(drop);
+            return self
+                .satellite
+                .unlocked_device(volume, secret, until)
+                .await
+                .map(drop);
         };
         self.unmounts.wait_for_pending(volume, staging, until).await?;
-        let device = self.device_for(volume, staging, until).await?;
+        let device = self.device_for(volume, staging, secret, until).await?;
         let read_only = access.read_only || device.read_only;
         if let Some(existing) = mounts::at(staging).map_err(|error| mount_table_error(&error))? {
             if existing.device == device.number && existing.read_only == read_only {
@@ -192,9 +198,19 @@ impl Node {
     /// Returns the volume's device. If the node was fenced from the volume, the stale mount blocks the
     /// creation of a new device and is unmounted. The mount of a volume whose I/O is only suspended is kept:
     /// pods are using it and continue when the storage nodes reconnect.
-    async fn device_for(&self, volume: &str, staging: &Path, until: Instant) -> Result<Device, Status> {
+    async fn device_for(
+        &self,
+        volume: &str,
+        staging: &Path,
+        secret: &HashMap<String, String>,
+        until: Instant,
+    ) -> Result<Device, Status> {
         let short_deadline = until.min(Instant::now() + DEVICE_READY_TIMEOUT);
-        match self.satellite.device(volume, short_deadline).await {
+        match self
+            .satellite
+            .unlocked_device(volume, secret, short_deadline)
+            .await
+        {
             Err(timed_out) if timed_out.code() == Code::Aborted && short_deadline < until => {}
             found => return found,
         }
@@ -207,7 +223,7 @@ impl Node {
             tracing::warn!(volume, staging = %staging.display(), "the node was fenced from the volume; unmounting the stale mount");
             self.unmounts.unmount(volume, staging, until).await?;
         }
-        self.satellite.device(volume, until).await
+        self.satellite.unlocked_device(volume, secret, until).await
     }
 
     /// Returns the type of the file system on the device. Formats the device first if the volume has never
@@ -388,6 +404,13 @@ mod tests {
 
         async fn r#use(&self, _: Request<local::UseRequest>) -> Result<Response<local::UseReply>, Status> {
             Ok(Response::new(local::UseReply::default()))
+        }
+
+        async fn unlock(
+            &self,
+            _: Request<local::UnlockRequest>,
+        ) -> Result<Response<local::UnlockReply>, Status> {
+            Ok(Response::new(local::UnlockReply::default()))
         }
     }
 

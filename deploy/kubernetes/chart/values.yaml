@@ -60,7 +60,8 @@ node:
     - operator: Exists
 
 # StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync,
-# sectorSize, mkfsOptions and schedule, as in `parameters: {schedule: nightly}`. See docs/admin/kubernetes.md.
+# sectorSize, encrypted, mkfsOptions and schedule, as in `parameters: {schedule: nightly}`. See
+# docs/admin/kubernetes.md.
 storageClasses:
   - name: stor
     default: false
@@ -92,6 +93,11 @@ backups:
   remote: ""          # a remote that is granted to the tenant (`storctl remote create`)
   class: stor-backup
   deletionPolicy: Delete  # Retain keeps a backup when its VolumeSnapshot or namespace is deleted
+
+# Encrypted StorageClasses. This lets the provisioner read any Secret by name, in every namespace. See
+# docs/admin/encryption.md.
+encryption:
+  enabled: false
 
 # Changed-block tracking: lists the blocks that differ between two snapshots, for backup applications.
 # Requires the SnapshotMetadataService CRD (kubernetes-csi/external-snapshot-metadata) and a TLS certificate.

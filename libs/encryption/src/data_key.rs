@@ -5,7 +5,7 @@ use std::fmt;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use zeroize::Zeroizing;
 
-use crate::{Error, Passphrase, Result, WrappedKey, hex};
+use crate::{Error, Result, hex};
 
 pub(crate) const DATA_KEY_BYTES: usize = 64;
 
@@ -18,16 +18,6 @@ impl DataKey {
     /// Returns a new random key.
     pub fn generate() -> Result<Self> {
         random().map(|bytes| Self(Zeroizing::new(bytes)))
-    }
-
-    /// Returns the text that the catalogue stores. Blocks for the key derivation, about 0.1 s.
-    pub fn wrap(&self, passphrase: &Passphrase) -> Result<String> {
-        Ok(WrappedKey::seal(self, passphrase)?.to_string())
-    }
-
-    /// Reverses [`Self::wrap`], and blocks as long. Fails with [`Error::WrongKey`] for another passphrase.
-    pub fn unwrap(wrapped: &str, passphrase: &Passphrase) -> Result<Self> {
-        wrapped.parse::<WrappedKey>()?.open(passphrase)
     }
 
     /// Returns the unprotected key as text, for a private file or socket on the node that uses the volume.

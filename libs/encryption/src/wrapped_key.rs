@@ -36,6 +36,18 @@ pub struct WrappedKey {
     sealed: [u8; SEALED_BYTES],
 }
 
+impl DataKey {
+    /// Returns the text that the catalogue stores. Blocks for the key derivation, about 0.1 s.
+    pub fn wrap(&self, passphrase: &Passphrase) -> Result<String> {
+        Ok(WrappedKey::seal(self, passphrase)?.to_string())
+    }
+
+    /// Reverses [`Self::wrap`], and blocks as long. Fails with [`Error::WrongKey`] for another passphrase.
+    pub fn unwrap(wrapped: &str, passphrase: &Passphrase) -> Result<Self> {
+        wrapped.parse::<WrappedKey>()?.open(passphrase)
+    }
+}
+
 impl WrappedKey {
     pub(crate) fn seal(key: &DataKey, passphrase: &Passphrase) -> Result<Self> {
         Self::seal_with_cost(key, passphrase, MEMORY_KIB, ITERATIONS)

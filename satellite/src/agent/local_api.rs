@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_encryption::Passphrase;
 use stor_proto::local as proto;
 use stor_proto::local::local_server::{Local, LocalServer};
 use stor_proto::satellite::{EngineState, EngineStatus, Status as NodeStatus};
@@ -21,6 +22,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
 use crate::attach::kernel::KernelDevices;
+use crate::attach::keys::Keys;
 use crate::catalogue_requests::{CatalogueClient, CatalogueRequest, Reply};
 use crate::desired::volume_row::Volume;
 use crate::desired::{Desired, DesiredEngine, TransportKind};
@@ -66,6 +68,7 @@ pub(super) struct LocalApi {
     pub(super) attached: watch::Receiver<Vec<Attached>>,
     pub(super) status: watch::Receiver<Option<Arc<NodeStatus>>>,
     pub(super) devices: Arc<KernelDevices>,
+    pub(super) keys: Arc<Keys>,
     pub(super) asker: CatalogueClient,
 }
 
@@ -155,6 +158,7 @@ impl Local for LocalApi {
             serves: status.state() == EngineState::Serving,
             reason: status.reason,
             fenced: status.fenced,
+            locked: status.locked,
             transport: attached.transport.to_owned(),
             ..proto::DeviceReply::default()
         };
@@ -187,5 +191,22 @@ impl Local for LocalApi {
             )));
         }
         Ok(Response::new(proto::UseReply {}))
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<proto::UnlockRequest>,
+    ) -> Result<Response<proto::UnlockReply>, Status> {
+        let request = request.into_inner();
+        let attached = self.find(&request.volume)?;
+        let unlock = async {
+            self.keys
+                .offer(attached.volume, Passphrase::new(&request.passphrase)?)
+                .await
+        };
+        unlock.await.map_err(|error| {
+            Status::permission_denied(format!("cannot unlock volume {}: {error}", attached.name))
+        })?;
+        Ok(Response::new(proto::UnlockReply {}))
     }
 }

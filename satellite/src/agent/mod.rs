@@ -30,6 +30,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use self::session::{PROTOCOL, Session, SessionChannels};
 use self::storage::Storage;
 use crate::attach::kernel::KernelDevices;
+use crate::attach::keys::Keys;
 use crate::attach::{Context, Volumes, transports};
 use crate::desired::{Store, StoreError};
 use crate::peer_tls::Peers;
@@ -66,6 +67,8 @@ pub struct Options {
     pub data_address: Option<String>,
     /// The directory for the symbolic links to devices.
     pub device_dir: PathBuf,
+    /// The directory with the keys of encrypted volumes, or `None` for the default.
+    pub key_dir: Option<PathBuf>,
     /// The transports that may be used, or `None` for all.
     pub transports: Option<Vec<String>>,
     /// Which devices the disk scan lists in addition to disks.
@@ -172,6 +175,7 @@ pub async fn run(
     let (asker, catalogue_queue) = crate::catalogue_requests::channel();
     let changed = Arc::new(Notify::new());
     let devices = Arc::new(KernelDevices::new(paths.clone(), options.device_dir.clone()));
+    let keys = Keys::new(options.key_dir.clone().unwrap_or_else(|| paths.keys()));
     let (attached, attached_receiver) = watch::channel(Vec::new());
     let (status_sender, status) = watch::channel(None);
     let api = LocalApi {
@@ -179,6 +183,7 @@ pub async fn run(
         attached: attached_receiver,
         status: status.clone(),
         devices: Arc::clone(&devices),
+        keys: Arc::clone(&keys),
         asker: asker.clone(),
     };
     let context = Context {
@@ -187,6 +192,7 @@ pub async fn run(
         engine_program: options.engine_program.clone(),
         asker,
         devices,
+        keys,
         changed: Arc::clone(&changed),
     };
     let volumes = Volumes::find(Arc::new(context)).map_err(AgentError::Processes)?;

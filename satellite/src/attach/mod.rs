@@ -11,6 +11,7 @@ pub mod device;
 mod device_holders;
 pub mod engine_link;
 pub mod kernel;
+pub mod keys;
 mod nbd;
 pub mod next_step;
 pub mod process;
@@ -30,6 +31,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use self::device::Devices;
+use self::keys::Keys;
 use self::process::ProcessId;
 use self::volume::VolumeTask;
 use crate::catalogue_requests::CatalogueClient;
@@ -58,6 +60,8 @@ pub struct Context {
     pub asker: CatalogueClient,
     /// The kernel's device operations.
     pub devices: Arc<dyn Devices>,
+    /// The sources of keys for encrypted volumes.
+    pub keys: Arc<Keys>,
     /// Notified when the status of any volume changes.
     pub changed: Arc<Notify>,
 }

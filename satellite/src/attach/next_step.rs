@@ -143,6 +143,8 @@ pub struct Facts {
     pub ready: bool,
     /// The device was forcibly removed from its users, and exists only because they still hold it open.
     pub fenced: bool,
+    /// The attachment may need an encryption key that it does not have yet.
+    pub locked: bool,
     /// The last epoch whose engine used the FUSE connection or the nbd or ublk device, if any.
     pub connection_epoch: Option<Epoch>,
     /// The number of this node's attachment.
@@ -290,6 +292,9 @@ fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
             }
             if !can_reuse_device(facts, access, row) {
                 return remove(facts, now);
+            }
+            if facts.locked {
+                return Step::Wait(None);
             }
             if fuse && facts.device == Device::None || ublk && !facts.ublk_prepared {
                 return with_device(facts, Step::Mount, now);

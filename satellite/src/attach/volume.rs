@@ -6,6 +6,7 @@
 
 mod device_work;
 mod engine;
+mod key;
 mod observed;
 mod proposals;
 mod report;
@@ -25,8 +26,10 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use self::key::KeyState;
 use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, ExistingDevice};
 use super::engine_link::{Link, LinkEvent};
+use super::keys::SearchResult;
 use super::next_step::{self, Device, Step};
 use super::process::{self, ProcessId, SecondaryRecord};
 use super::{Context, Wanted};
@@ -100,6 +103,7 @@ enum Event {
     WritebackDone(Result<Option<Claim>, DeviceError>),
     /// An nbd device lost a connection.
     LinkDead(u32),
+    Key(SearchResult),
     Dial,
     Timer,
     AgentShutdown,
@@ -151,6 +155,7 @@ pub(super) struct VolumeTask {
     /// The most recent desired state that contained an engine.
     engine: Option<DesiredEngine>,
     latest: Option<Volume>,
+    key: KeyState,
     used_epoch: Epoch,
     running: Option<Running>,
     failures: u32,
@@ -224,6 +229,7 @@ impl VolumeTask {
             uses_local_replica_tx,
             engine: None,
             latest: None,
+            key: KeyState::NotNeeded,
             used_epoch: used,
             running: None,
             failures: 0,
@@ -327,6 +333,7 @@ impl VolumeTask {
                 Ok(done) => done,
                 Err(error) => Err(DeviceError::Failed(error.to_string())),
             }),
+            result = self.key.next_result() => Event::Key(result),
             index = next_dead_link(&mut self.dead_links) => Event::LinkDead(index),
             () = sleep_until_some(self.dial_at) => Event::Dial,
             () = sleep_until_some(wake) => Event::Timer,
@@ -343,6 +350,7 @@ impl VolumeTask {
             Event::Device(done, found) => self.device_done(done, found),
             Event::WritebackDone(done) => self.on_writeback_done(done),
             Event::LinkDead(index) => self.link_dead(index),
+            Event::Key(result) => self.on_search_result(result),
             Event::Dial => self.dial(),
         }
         self.process_exit_if_drained();
@@ -350,9 +358,12 @@ impl VolumeTask {
 
     fn apply_desired(&mut self) {
         let desired = self.desired.borrow_and_update().clone();
-        let Wanted::Engine(engine) = desired else {
-            return;
+        let engine = match desired {
+            Wanted::Unknown => return,
+            Wanted::Nothing => return self.reconcile_key(None),
+            Wanted::Engine(engine) => engine,
         };
+        self.reconcile_key(Some(&engine));
         let mut volume = engine.volume.clone();
         if let Some(latest) = &self.latest
             && rank(latest) > rank(&volume)

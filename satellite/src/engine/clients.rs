@@ -233,8 +233,14 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn submit(&mut self, requester: Requester, request: Request<Data>) {
+    pub(super) fn submit(&mut self, requester: Requester, mut request: Request<Data>) {
         let now = now();
+        if let Some(cipher) = &self.cipher {
+            match cipher.encrypt(requester, request) {
+                Ok(encrypted) => request = encrypted,
+                Err(error) => return self.reply(requester, Err(error)),
+            }
+        }
         for (io, request) in self.requests.add(now, requester, request) {
             self.step_at(now, Event::Submit { io, request });
         }

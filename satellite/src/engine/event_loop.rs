@@ -19,6 +19,7 @@ use stor_replication::wire::Kind;
 use stor_transport::nbd::Export;
 
 use super::control_socket::AgentLink;
+use super::encryption::ClientCipher;
 use super::forward::primary::ForwardingServer;
 use super::forward::promotion::Promotion;
 use super::forward::secondary::Forwarder;
@@ -65,6 +66,8 @@ pub(super) struct EventLoop {
     pub(super) agent: AgentLink,
     pub(super) config: Config,
     pub(super) engine: Role,
+    /// Set if the volume is encrypted. Like the transport, it never changes, not even by a promotion.
+    pub(super) cipher: Option<ClientCipher>,
     /// A pending promotion to primary.
     pub(super) promotion: Option<Promotion>,
     /// Serves the I/O that secondary attachments forward to this engine.
@@ -111,6 +114,10 @@ impl EventLoop {
         args: Args,
     ) -> Result<Self, EngineError> {
         let pool = BufPool::with_limit(MAX_IDLE_BUFFER_BYTES);
+        let cipher = config.encryption.as_ref();
+        let cipher = cipher
+            .map(|encryption| ClientCipher::new(encryption, config.sector_size, &pool))
+            .transpose()?;
         let row = config.row.clone();
         let inherited_client_alive = !config.secondaries.is_empty()
             || match config.transport {
@@ -176,6 +183,7 @@ impl EventLoop {
             agent,
             config,
             engine,
+            cipher,
             promotion: None,
             forwarding: ForwardingServer::default(),
             relays_to_flush: Vec::new(),
@@ -434,7 +442,10 @@ impl EventLoop {
         }
     }
 
-    fn reply(&mut self, requester: Requester, outcome: super::request::Outcome) {
+    pub(super) fn reply(&mut self, requester: Requester, mut outcome: super::request::Outcome) {
+        if let Some(cipher) = &self.cipher {
+            outcome = cipher.decrypt(requester, outcome);
+        }
         match requester {
             Requester::Nbd {
                 client,

@@ -13,6 +13,7 @@
 mod client_counters;
 mod clients;
 mod control_socket;
+mod encryption;
 mod event_loop;
 pub(crate) mod forward;
 mod fuse;
@@ -67,6 +68,9 @@ pub enum EngineError {
     /// No configuration arrived within [`CONFIGURE_TIMEOUT`].
     #[error("no agent configured this engine within {} s", CONFIGURE_TIMEOUT.as_secs())]
     NotConfigured,
+    /// The volume is encrypted, and the first configuration had no usable key.
+    #[error("the volume is encrypted, but the agent sent no key")]
+    NoKey,
     /// The client socket could not be created.
     #[error("cannot listen for clients on {path}: {source}")]
     Listen {

@@ -47,7 +47,7 @@ pub(super) enum Requester {
 }
 
 impl Requester {
-    fn is_secondary(self) -> bool {
+    pub(super) fn is_secondary(self) -> bool {
         matches!(self, Self::Secondary { .. })
     }
 }

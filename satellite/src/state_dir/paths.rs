@@ -60,6 +60,11 @@ impl Paths {
         self.root.join("known.json")
     }
 
+    /// The default key directory.
+    pub fn keys(&self) -> PathBuf {
+        self.root.join("keys")
+    }
+
     /// The parent of all engine directories.
     pub fn engines(&self) -> PathBuf {
         self.root.join("engines")

@@ -478,6 +478,7 @@ fn agent(
         engine_program: fake_engine(),
         asker: client,
         devices: Arc::<FakeDevices>::clone(devices),
+        keys: stor_satellite::attach::keys::Keys::new(paths.keys()),
         changed: Arc::new(Notify::new()),
     };
     (Volumes::find(Arc::new(context)).unwrap(), catalogue_task)

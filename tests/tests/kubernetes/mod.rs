@@ -13,6 +13,7 @@ mod backups;
 mod clusters;
 mod crashes;
 mod data;
+mod encryption;
 mod failed_create;
 mod file_systems;
 mod kubelet;

@@ -10,16 +10,19 @@ use serde::Serialize;
 use stor_api::objects::{self, Backup};
 use stor_api::size;
 use stor_backup::{
-    Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings,
+    Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink,
 };
+use stor_encryption::Cipher;
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
+use super::decrypting_sink::DecryptingSink;
 use super::{BackupVerb, ListArgs, backup_name, render};
 use crate::commands::remote::access::AccessArgs;
 use crate::commands::snapshot::Name;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
+use crate::key_file::KeyFile;
 use crate::output::Output;
 use crate::output::image_file::{ImageFile, write_failure};
 use crate::output::progress::Progress;
@@ -45,6 +48,9 @@ pub(crate) struct ExportArgs {
     /// Tenant that owns the backup, if several have one of this name
     #[arg(long, value_parser = parse::existing)]
     tenant: Option<String>,
+    /// Key file of the encrypted volume at the time of the backup; without it, the image is ciphertext
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    key_file: Option<PathBuf>,
     /// Replace the file if it exists
     #[arg(long)]
     force: bool,
@@ -139,6 +145,8 @@ fn to_object(url: &str, entry: Entry) -> Backup {
             backup.snapshot_id = description.snapshot_id.to_string();
             backup.cluster_id = description.cluster_id.to_string();
             backup.size_bytes = description.size_bytes;
+            backup.sector_size = description.sector_size.unwrap_or(objects::DEFAULT_SECTOR_SIZE);
+            backup.wrapped_key = description.wrapped_key;
             backup.data_bytes = record.data_bytes;
             backup.read_bytes = record.read_bytes;
             backup.uploaded_bytes = record.uploaded_bytes;
@@ -199,12 +207,14 @@ async fn find(settings: &Settings, name: &Name, tenant: Option<String>) -> Resul
 async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), Failure> {
     let (name, path) = (&args.backup, &args.file);
     ImageFile::check(path, args.force)?;
+    let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     let settings = settings(global, args.access, &args.from)?;
     let entry = find(&settings, name, args.tenant).await?;
     let record = entry
         .record
         .clone()
         .map_err(|error| Failure::failed(format!("cannot read backup {name}")).detail(error))?;
+    let cipher = cipher(out, name, &record, key_file)?;
     let [size, data] = [record.description.size_bytes, record.data_bytes].map(size::format);
     if global.dry_run {
         return out.step(format!(
@@ -220,6 +230,10 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
     let (image, file) = ImageFile::create(path, record.description.size_bytes, args.force)?;
     let write = async {
         let sink = FileSink::new(file.try_clone().map_err(|error| write_failure(path, &error))?);
+        let sink: Arc<dyn Sink> = match cipher {
+            Some(cipher) => Arc::new(DecryptingSink { file: sink, cipher }),
+            None => Arc::new(sink),
+        };
         download(
             &repository,
             &record,
@@ -256,14 +270,41 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
     })
 }
 
+/// Returns the cipher that decrypts a backup, if a key file was given.
+fn cipher(
+    out: &Output,
+    name: &Name,
+    record: &Record,
+    key_file: Option<KeyFile>,
+) -> Result<Option<Cipher>, Failure> {
+    let wrapped_key = record.description.wrapped_key.as_deref();
+    let Some(key_file) = key_file else {
+        if wrapped_key.is_some() {
+            out.remark("the volume is encrypted, so the image is ciphertext; pass --key-file to decrypt it");
+        }
+        return Ok(None);
+    };
+    let key = key_file.open(&format!("the volume in backup {name}"), wrapped_key)?;
+    match record
+        .description
+        .sector_size
+        .unwrap_or(objects::DEFAULT_SECTOR_SIZE)
+    {
+        sector_size @ (512 | 4096) => Ok(Some(Cipher::new(&key, sector_size))),
+        other => Err(Failure::failed(format!(
+            "backup {name} has the unsupported sector size {other}"
+        ))),
+    }
+}
+
 async fn download(
     repository: &Repository,
     record: &Record,
-    sink: FileSink,
+    sink: Arc<dyn Sink>,
     mut display: Progress,
 ) -> Result<(), Failure> {
     let progress = Arc::new(stor_backup::Progress::default());
-    let mut restore = pin!(repository.restore(record, Uuid::new_v4(), Arc::new(sink), &progress));
+    let mut restore = pin!(repository.restore(record, Uuid::new_v4(), sink, &progress));
     loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut restore).await {
             Ok(result) => return Ok(result?),

@@ -1,5 +1,6 @@
 //! The `storctl backup` commands.
 
+mod decrypting_sink;
 mod direct;
 mod job;
 mod render;

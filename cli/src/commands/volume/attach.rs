@@ -77,9 +77,15 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
     {
         return Ok(());
     }
+    // Any error recurs in the attach request, which describes it better.
+    let before = context.client.volume_details(&name).await.ok();
+    let needs_key = before
+        .is_some_and(|volume| volume.encrypted && !volume.attachments.iter().any(|a| a.node == spec.node));
     let attachment = context.client.attach(&name, &spec).await?;
     let attachment = if context.no_wait {
         attachment
+    } else if needs_key {
+        wait_or_detach(context, &name, &spec.node).await?
     } else {
         wait_until_attached(context, &name, &spec.node).await?
     };
@@ -94,6 +100,25 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
             format!("volume {} attached on node {}: {}\n", a.volume, a.node, a.nbd_uri)
         }
         _ => format!("volume {} is being attached on node {}\n", a.volume, a.node),
+    })
+}
+
+/// Waits for a new attachment of an encrypted volume, and removes it if it fails. It would otherwise wait for
+/// its key indefinitely, and keep other nodes from attaching the volume.
+async fn wait_or_detach(context: &Context, name: &str, node: &str) -> Result<Attachment, Failure> {
+    let failure = match wait_until_attached(context, name, node).await {
+        Err(failure) if failure.exit == Exit::Failed => failure,
+        result => return result,
+    };
+    let detach = async {
+        context.client.detach(name, node, false).await?;
+        wait_until_detached(context, name, node).await
+    };
+    Err(match detach.await {
+        Ok(()) => failure.help("the attachment was removed; fix the cause and attach the volume again"),
+        Err(_) => failure.help(format!(
+            "fix the cause, or cancel with `storctl volume detach {name} --node {node}`"
+        )),
     })
 }
 

@@ -1,16 +1,19 @@
 //! The `storctl volume` commands.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use stor_api::client::{Client, Error, Filter, Wish};
 use stor_api::objects::{Replica, ReplicaState, RestoreSpec, Volume, VolumeDetails, VolumeState};
 use stor_api::size;
+use stor_encryption::DataKey;
 
 use crate::commands::completion;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::key_file::KeyFile;
 use crate::parse::{self, VolumeSize};
 use crate::wait::{self, PollResult};
 
@@ -19,6 +22,7 @@ mod attach;
 mod clone;
 mod delete;
 mod placement;
+mod rekey;
 mod render;
 mod replica_count;
 mod resize;
@@ -91,6 +95,8 @@ pub(crate) enum VolumeVerb {
     },
     /// Change the minimum in-sync replicas, rate limits, properties or class of a volume
     Set(set::SetArgs),
+    /// Change the passphrase of an encrypted volume; no data is rewritten, and the volume may be in use
+    Rekey(rekey::RekeyArgs),
     /// Compare a tenant's volumes with the PersistentVolumes of its Kubernetes cluster
     Unclaimed(unclaimed::UnclaimedArgs),
     /// Compare all replicas block by block and repair differences; the volume may be in use
@@ -136,6 +142,14 @@ pub(crate) struct CreateArgs {
     /// class, otherwise 4096]
     #[arg(long, value_name = "BYTES", value_parser = size::parse_sector, conflicts_with_all = ["from_snapshot", "from_volume"])]
     sector_size: Option<u32>,
+    /// Encrypt the volume on the nodes that use it; a clone is encrypted if its source is
+    #[arg(long, requires = "key_file", conflicts_with_all = ["from_snapshot", "from_volume"])]
+    encrypt: bool,
+    /// With --encrypt: file with the passphrase or key. It is not sent to the cluster, and the data is lost
+    /// without it
+    #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = clap::ValueHint::FilePath,
+        conflicts_with_all = ["from_snapshot", "from_volume"])]
+    key_file: Option<PathBuf>,
     /// Tenant that owns the volume [default: the tenant of your token, if any]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
     tenant: Option<String>,
@@ -177,6 +191,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
         } => resize::resize(context, &name, size).await,
         VolumeVerb::Resize { name, size: None, .. } => resize::cancel(context, &name).await,
         VolumeVerb::Set(args) => set::set(context, args).await,
+        VolumeVerb::Rekey(args) => rekey::rekey(context, args).await,
         VolumeVerb::Unclaimed(args) => unclaimed::unclaimed(context, args).await,
         VolumeVerb::Scrub(args) => scrub::scrub(context, args).await,
         VolumeVerb::Delete {
@@ -304,6 +319,10 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     };
     let mut spec = args.placement.request(args.name, requested.bytes, args.tenant)?;
     spec.sector_size = args.sector_size;
+    let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
+    if let Some(key_file) = &key_file {
+        spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+    }
     if let Some(requested) = requested.rounded_from {
         context.out.remark(&format!(
             "size rounded up from {requested} to {} bytes, a multiple of {}",
@@ -315,6 +334,11 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         return context.out.plan(&context.client.plan_volume(&spec).await?);
     }
     let mut volume = context.client.create_volume_with(&spec).await?;
+    if let Some(key_file) = key_file.filter(|_| volume.wrapped_key != spec.wrapped_key) {
+        let existing = format!("the existing volume {}", spec.name);
+        let opened = key_file.open(&existing, volume.wrapped_key.as_deref());
+        opened.map_err(|failure| Failure::new(Exit::Conflict, failure.title).help("choose another name"))?;
+    }
     // A new volume is always in the state `Creating` in the response to the create request.
     let already_existed = volume.state != VolumeState::Creating;
     if !context.no_wait {

@@ -148,6 +148,7 @@ pub(super) fn describe(volume: &stor_api::objects::VolumeDetails) -> String {
             &volume.growing_to_bytes.map(size::format).unwrap_or_default(),
         )
         .field("Sector size", volume.sector_size.to_string())
+        .optional("Encryption", if volume.encrypted { "AES-256-XTS" } else { "" })
         .field("State", state(volume.state))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())

@@ -467,6 +467,8 @@ fn attachment_state(
             // Leftovers of the node's earlier, fenced attachment block this attach, and they are not removed
             // automatically.
             EngineState::Starting if engine.fenced => AttachmentState::Failed,
+            // The volume itself is intact, and the attach continues as soon as the node has the key.
+            EngineState::Starting if engine.locked => AttachmentState::Failed,
             EngineState::Unspecified | EngineState::Starting => AttachmentState::Attaching,
             EngineState::Serving => AttachmentState::Attached,
             EngineState::Suspended => AttachmentState::Suspended,

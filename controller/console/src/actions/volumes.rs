@@ -16,7 +16,8 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "volume-create",
         label: "Create volume",
         title: "Create a volume",
-        description: "A volume is a replicated, thin-provisioned block device.",
+        description: "A volume is a replicated, thin-provisioned block device. An encrypted volume needs \
+                      storctl volume create --encrypt, because a controller must never see a key.",
         operation: "volumes_create",
         request: "POST /volumes",
         command: "volume create {name} {size_bytes}",

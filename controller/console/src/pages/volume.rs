@@ -111,6 +111,15 @@ fn details(volume: &VolumeDetails) -> Markup {
             html! { (bytes(volume.size_bytes)) @if let Some(target) = volume.growing_to_bytes { ", growing to " (bytes(target)) } },
         ),
         ("Sector size", html! { (volume.sector_size) " bytes" }),
+        (
+            "Encryption",
+            html! {
+                @if volume.encrypted {
+                    "AES-256-XTS. Change the key with " code { "storctl volume rekey" }
+                    ", because a controller must never see a key."
+                } @else { "None" }
+            },
+        ),
         ("Class", optional(volume.class.as_ref())),
         ("Tenant", optional(volume.tenant.as_ref())),
         ("Minimum in sync", widgets::number(volume.min_in_sync)),

@@ -1,4 +1,7 @@
 {{- range .Values.storageClasses }}
+{{- if and (eq (toString (.parameters | default dict).encrypted) "true") (not ($.Values.encryption | default dict).enabled) }}
+{{- fail (printf "StorageClass %s is encrypted: set encryption.enabled, so that the provisioner may read its Secret" .name) }}
+{{- end }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -52,6 +52,12 @@ rules:
     resources: [volumesnapshotcontents/status, volumegroupsnapshotcontents/status]
     verbs: [update, patch]
   {{- end }}
+  {{- if (.Values.encryption | default dict).enabled }}
+  # The provisioner reads the Secret that an encrypted StorageClass names.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get]
+  {{- end }}
   {{- if .Values.changedBlocks.enabled }}
   # Authenticates clients that request changed blocks, and checks that they may read the snapshot.
   - apiGroups: [cbt.storage.k8s.io]

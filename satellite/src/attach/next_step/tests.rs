@@ -66,6 +66,7 @@ fn facts(goal: Goal, epoch: u64, used: u64, now: Instant) -> Facts {
         ublk_prepared: false,
         ready: false,
         fenced: false,
+        locked: false,
         connection_epoch: None,
         attachment: 0,
         device_attachment: None,

@@ -246,6 +246,14 @@ impl VolumeTask {
         if matches!(goal, Goal::Unknown | Goal::Nothing) || !matches_engine || !running.hello_received {
             return;
         }
+        let encryption = self.key.encryption();
+        if encryption.is_some() && !running.features.contains(engine_control::Features::ENCRYPTION) {
+            if running.stopping.is_none() {
+                tracing::warn!(volume = %self.volume, "the running engine does not support encryption; replacing it");
+                self.stop_engine(Instant::now());
+            }
+            return;
+        }
         let transport = match engine.transport {
             TransportKind::Fuse => Transport::Fuse,
             TransportKind::Ublk => match self.driver {
@@ -275,6 +283,7 @@ impl VolumeTask {
             limits: engine.limits,
             snapshot: engine.snapshot,
             scrub: engine.scrub,
+            encryption,
             attach_token: volume.attach_token.clone(),
             identity: self.context.paths.identity(),
             plain: engine.plain,

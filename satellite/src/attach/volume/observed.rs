@@ -1,6 +1,7 @@
 //! Collection of the task's observed and desired state, as input for [`next_step::next`].
 
 use super::super::Wanted;
+use super::key::KeyState;
 use super::{VolumeTask, Writeback};
 use crate::attach::next_step::{self, Access, Engine, Facts, Goal};
 use crate::desired::DesiredEngine;
@@ -36,6 +37,9 @@ impl VolumeTask {
                 Some(engine_control::State::Serving | engine_control::State::Failed)
             ),
             fenced: self.fenced,
+            // The goal comes directly from the channel, so it can be newer than the key's state.
+            locked: matches!(self.key, KeyState::Searching { .. })
+                || self.desired.has_changed().unwrap_or(false),
             connection_epoch: self.connection_epoch,
             attachment: self.engine.as_ref().map_or(0, |engine| engine.attachment),
             device_attachment: self.secondary.map(|note| note.attachment),

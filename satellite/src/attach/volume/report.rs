@@ -56,6 +56,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
         secondaries_revision: report.map_or(0, |report| report.secondaries_revision),
         fenced: task.fenced,
+        locked: task.running.is_none() && !task.key.problem().is_empty(),
         faults: report
             .iter()
             .flat_map(|report| &report.faults)
@@ -168,14 +169,29 @@ fn without_engine(task: &VolumeTask, stopping: bool) -> Option<String> {
                 Device::Unknown => !task.device_error.is_empty(),
                 Device::Mounted | Device::Attached => true,
             };
-        return remains
-            .then(|| first_non_empty(&[&task.device_error, slow_device_reason(task), &task.rejection]));
+        // The writes that are queued in a device need an engine.
+        let missing_key = if task.device == Device::None {
+            ""
+        } else {
+            task.key.problem()
+        };
+        return remains.then(|| {
+            first_non_empty(&[
+                &task.device_error,
+                slow_device_reason(task),
+                &task.rejection,
+                missing_key,
+            ])
+        });
     }
     if !ours {
         return Some(match owner {
             Some(node) => format!("the volume is attached on node {node}"),
             None => "the volume is not attached".to_owned(),
         });
+    }
+    if !task.key.problem().is_empty() {
+        return Some(task.key.problem().to_owned());
     }
     if task.request_pending {
         let waiting = "waiting for a controller to assign a new epoch";

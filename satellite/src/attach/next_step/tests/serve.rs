@@ -12,6 +12,7 @@ fn serve_runs_one_engine_per_unused_epoch() {
         now,
         &[
             ("a new epoch", |_, _| {}, Step::Spawn { epoch: Epoch(3) }),
+            ("the key is missing", |f, _| f.locked = true, rest),
             (
                 "a used epoch",
                 |f, _| f.used = Epoch(3),

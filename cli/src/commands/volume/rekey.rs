@@ -1,0 +1,57 @@
+//! `storctl volume rekey`: wraps the data key of a volume with another passphrase.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueHint};
+use stor_api::objects::Rekey;
+
+use crate::commands::completion;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::key_file::KeyFile;
+use crate::output::Done;
+use crate::parse;
+
+/// Arguments of `volume rekey`.
+#[derive(Debug, Args)]
+pub(crate) struct RekeyArgs {
+    /// Volume name
+    #[arg(add = completion::volumes(), value_parser = parse::existing)]
+    name: String,
+    /// File with the current passphrase or key
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    key_file: PathBuf,
+    /// File with the new passphrase or key
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    new_key_file: PathBuf,
+}
+
+pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Failure> {
+    let (old, new) = (KeyFile::read(&args.key_file)?, KeyFile::read(&args.new_key_file)?);
+    let (name, object) = (&args.name, format!("volume {}", args.name));
+    let current = context.client.volume_details(name).await?.wrapped_key;
+    match new.open(&object, current.as_deref()) {
+        Ok(_) => {
+            return context.out.done(
+                &Done::new("volume", name, "unchanged"),
+                &format!("volume {name} already has the new key, nothing was changed"),
+            );
+        }
+        Err(wrong) if wrong.exit == Exit::Unauthorized => {}
+        Err(failure) => return Err(failure),
+    }
+    let wrapped = new.wrap(&old.open(&object, current.as_deref())?)?;
+    let rekey = Rekey::new(current.unwrap_or_default(), wrapped);
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_rekey(name, &rekey).await?);
+    }
+    context.client.rekey_volume(name, &rekey).await?;
+    context.out.remark(
+        "nodes need the new key at the next attach; keep the old one for existing clones and backups, which \
+         keep the key that they were made with",
+    );
+    context.out.done(
+        &Done::new("volume", name, "rekeyed"),
+        &format!("volume {name} has the new key"),
+    )
+}

@@ -1,0 +1,78 @@
+//! Encrypted volumes. The driver wraps their keys, so the passphrase never leaves the Kubernetes cluster.
+
+use std::collections::HashMap;
+
+use stor_api::objects::VolumeRequest;
+use stor_encryption::{DataKey, Error, Passphrase};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::Controller;
+use crate::key_secret;
+use crate::status_codes::status;
+
+/// Allows one key derivation at a time, because each takes 32 MiB of the pod's memory.
+static DERIVATION: Semaphore = Semaphore::const_new(1);
+
+impl Controller {
+    /// Creates a volume with a new data key. A retried call finds a volume with an earlier key.
+    pub(super) async fn create_encrypted(
+        &self,
+        mut request: VolumeRequest,
+        secret: &HashMap<String, String>,
+    ) -> Result<(), Status> {
+        let passphrase =
+            Passphrase::new(key_secret::passphrase(secret, "provisioner")?).map_err(|error| {
+                Status::invalid_argument(format!("cannot use the provisioner Secret: {error}"))
+            })?;
+        let wrapping = passphrase.clone();
+        let wrapped = derive(move || DataKey::generate()?.wrap(&wrapping)).await;
+        request.wrapped_key = Some(wrapped.map_err(|error| Status::unavailable(error.to_string()))?);
+        let volume = self.client.create_volume_with(&request).await;
+        let volume = volume.map_err(|error| status(&error))?;
+        if volume.wrapped_key == request.wrapped_key {
+            return Ok(());
+        }
+        let existing = volume.wrapped_key.clone().unwrap_or_default();
+        let opened = derive(move || DataKey::unwrap(&existing, &passphrase)).await;
+        opened.map(drop).map_err(|error| {
+            Status::already_exists(format!(
+                "volume {} already exists, and the provisioner Secret does not open it: {error}",
+                volume.name
+            ))
+        })
+    }
+
+    /// Calls [`check_source`] for a volume, or for the snapshots of a volume.
+    pub(super) async fn check_source_volume(&self, volume: &str, encrypted: bool) -> Result<(), Status> {
+        let details = self.client.volume_details(volume).await;
+        let details = details.map_err(|error| status(&error))?;
+        check_source(details.encrypted, encrypted)
+    }
+}
+
+/// Rejects a clone or a restore whose StorageClass disagrees with its source. The data is copied as it is stored.
+pub(super) fn check_source(source_encrypted: bool, class_encrypted: bool) -> Result<(), Status> {
+    match (source_encrypted, class_encrypted) {
+        (false, true) => Err(Status::invalid_argument(
+            "the StorageClass is encrypted, but the source is not, and a copy cannot change that; create an \
+             empty claim and copy the data in a pod",
+        )),
+        (true, false) => Err(Status::invalid_argument(
+            "the source is encrypted, but the StorageClass is not; use a class with `encrypted: \"true\"` and the \
+             Secret of the source",
+        )),
+        _ => Ok(()),
+    }
+}
+
+async fn derive<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let permit = DERIVATION.acquire().await;
+    let thread = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    thread.await.unwrap_or(Err(Error::Crypto))
+}

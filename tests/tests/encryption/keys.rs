@@ -1,0 +1,127 @@
+//! When a key is needed, and when it is not.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use anyhow::ensure;
+use stor_api::objects::AttachmentState;
+use stor_tests::cluster::{self, CLIENT, Cluster};
+use stor_tests::volume::{Volume, attachment_spec};
+use stor_tests::{process, wait};
+
+use super::{Image, PASSPHRASE, SIZE, create, install_key, key_file, stored_key};
+use crate::backups::{Target, storctl};
+
+/// Runs a command that must exit with `status` and print `message`.
+fn expect(cluster: &Cluster, line: &str, status: i32, message: &str) -> anyhow::Result<()> {
+    let output = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
+    let text = format!("{} {}", output.1, output.2);
+    let words: Vec<_> = text.split_whitespace().collect();
+    ensure!(
+        output.0 == status && words.join(" ").contains(message),
+        "{line}: {output:?}"
+    );
+    Ok(())
+}
+
+fn kill_engine(cluster: &Cluster, volume: Volume<'_>, with_satellite: bool) -> anyhow::Result<()> {
+    let (engine, epoch) = (volume.engine(CLIENT)?, volume.attachment(CLIENT)?.epoch);
+    let satellites = if with_satellite { &[CLIENT][..] } else { &[] };
+    cluster.kill(satellites)?;
+    process::kill(engine, &cluster.dir())?;
+    cluster.start_again(satellites)?;
+    wait::until(wait::LONG, "the next engine is serving", || {
+        Ok(volume.wait_attached(CLIENT)?.epoch > epoch)
+    })
+}
+
+#[test]
+fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let (volume, mut image) = (create(cluster, 4096)?, Image::new());
+        let old = key_file(cluster, "old", &format!("{PASSPHRASE}\n"))?;
+        let (new, empty) = (
+            key_file(cluster, "new", "a new passphrase")?,
+            key_file(cluster, "empty", "\n")?,
+        );
+        let again = format!("volume create db1 {SIZE} --encrypt --key-file");
+        expect(cluster, &format!("{again} {old}"), 0, "already exists")?;
+        expect(cluster, &format!("{again} {new}"), 4, "is not the key of")?;
+        expect(cluster, &format!("{again} {empty}"), 2, "the key is empty")?;
+
+        let attach = format!("volume attach db1 --node {CLIENT} --transport socket");
+        expect(cluster, &attach, 1, &format!("{CLIENT}/keys"))?;
+        install_key(cluster, CLIENT, "another passphrase")?;
+        expect(cluster, &format!("{attach} --shared"), 1, "is wrong")?;
+        ensure!(volume.get()?.attachments.is_empty());
+        install_key(cluster, CLIENT, PASSPHRASE)?;
+        let medium = volume.attach_socket()?;
+        image.write(&medium, 0, 64 << 10)?;
+        let stored = stored_key(cluster, volume, CLIENT)?;
+        ensure!(fs::metadata(&stored)?.permissions().mode() & 0o777 == 0o600);
+
+        let rekey = |from: &str, to: &str| format!("volume rekey db1 --key-file {from} --new-key-file {to}");
+        expect(
+            cluster,
+            &rekey(&new, &key_file(cluster, "third", "x")?),
+            5,
+            "is not the key of",
+        )?;
+        storctl(cluster, &format!("{} --dry-run", rekey(&old, &new)))?;
+        expect(cluster, &rekey(&old, &new), 0, "clones and backups")?;
+        expect(cluster, &rekey(&old, &new), 0, "nothing was changed")?;
+        for with_satellite in [false, true] {
+            kill_engine(cluster, volume, with_satellite)?;
+            image.check(&medium)?;
+        }
+
+        // The satellite misses the detach, so it still has the data key of the earlier attachment.
+        cluster.kill(&[CLIENT])?;
+        process::kill(volume.engine(CLIENT)?, &cluster.dir())?;
+        cluster.run(cluster.client().detach("db1", CLIENT, true))?;
+        cluster.run(
+            cluster
+                .client()
+                .attach("db1", &attachment_spec(CLIENT, "socket", true)),
+        )?;
+        cluster.start_again(&[CLIENT])?;
+        wait::until(wait::LONG, "the attachment waits for its key", || {
+            Ok(volume.attachment(CLIENT)?.state == AttachmentState::Failed)
+        })?;
+        ensure!(!stored.exists() && volume.engines(CLIENT)?.is_empty());
+        install_key(cluster, CLIENT, "a new passphrase")?;
+        volume.wait_attached(CLIENT)?;
+        image.check(&medium)
+    })
+}
+
+#[test]
+fn resync_scrub_clone_and_restore_need_no_key() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let (volume, mut image) = (create(cluster, 4096)?, Image::new());
+        install_key(cluster, CLIENT, PASSPHRASE)?;
+        let (medium, stale) = (volume.attach_socket()?, volume.get()?.replicas.remove(0).node);
+        cluster.kill(&[&stale])?;
+        image.write(&medium, 8192, 1 << 20)?;
+        volume.detach(CLIENT)?;
+        fs::remove_dir_all(cluster.dir().join(CLIENT).join("keys"))?;
+        cluster.start_again(&[&stale])?;
+        image.check_replicas(cluster, volume)?;
+
+        let target = Target::directory()?;
+        target.add_to(cluster)?;
+        for line in [
+            "volume scrub db1",
+            "volume clone db1 clone",
+            "backup create db1@a --remote r",
+            "backup restore db1@a --remote r --as restored",
+        ] {
+            storctl(cluster, line)?;
+        }
+        install_key(cluster, CLIENT, PASSPHRASE)?;
+        for name in ["clone", "restored"] {
+            image.check(&Volume::of(cluster, name).attach_socket()?)?;
+        }
+        Ok(())
+    })
+}
