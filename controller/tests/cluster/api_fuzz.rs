@@ -9,6 +9,7 @@ use serde_json::Value;
 use stor_api::client::Client;
 use stor_api::objects::{ClassSpec, VolumeState};
 use stor_api::problem::Problem;
+use stor_api::transfer::ImportRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::controllers::{Controller, TEST_TIMEOUT, cluster, diskless, storage, until};
@@ -17,7 +18,7 @@ use crate::openapi;
 use crate::random::Random;
 use crate::volumes::{on, spec};
 
-const REQUESTS: u64 = 1500;
+const REQUESTS: u64 = 2000;
 /// Maximum size of any response. It is far above the size of any object or problem, and the test creates only
 /// a few objects.
 const MAX_RESPONSE_BYTES: usize = 512 << 10;
@@ -42,6 +43,14 @@ const NAMES: [&str; 12] = [
     "db1",
 ];
 
+/// The IDs of transfers. The last one is left for a new transfer.
+const TRANSFERS: [&str; 4] = [
+    "00000001-0000-4000-8000-000000000000",
+    "00000002-0000-4000-8000-000000000000",
+    "00000003-0000-4000-8000-000000000000",
+    "00000004-0000-4000-8000-000000000000",
+];
+
 /// Returns plausible values for a field or path parameter: names that exist, and some that the test may
 /// create.
 fn plausible_values(field: &str) -> &'static [&'static str] {
@@ -56,11 +65,13 @@ fn plausible_values(field: &str) -> &'static [&'static str] {
         "schedule" => &["gold", "db1"],
         "cron" => &["0 2 1 1 *", "0 2 30 2 *"],
         "name" => &["s3", "k2", "db1", "db2", "db3", "sp01", "sp02", "gold", "silver"],
+        "id" => &TRANSFERS,
+        "checksum" => &["af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262"],
         "address" => &["127.0.0.1"],
         "dir" => &["/pools/a", "/pools/b"],
         "transport" => &["socket", "fuse"],
         "spread" | "together" => &["zone"],
-        "size_bytes" => &["1048576", "4096"],
+        "size_bytes" | "image_bytes" => &["1048576", "4096"],
         "replicas" | "min_in_sync" => &["1", "2"],
         _ => &[],
     }
@@ -479,6 +490,10 @@ async fn random_requests_cause_no_server_errors() {
         client,
         _satellites,
     } = populated_cluster().await;
+    for id in &TRANSFERS[..3] {
+        let request = ImportRequest::new((*id).to_owned(), spec(&format!("import-{id}")).into());
+        controllers[0].client().start_import(&request).await.unwrap();
+    }
     let coverage = send_many(&controllers[0], RequestGenerator::new(1, false)).await;
     let all = operations().0.len();
     assert_coverage(&coverage, all * 2 / 3);

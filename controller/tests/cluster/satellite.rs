@@ -180,7 +180,7 @@ pub(crate) fn hello(name: &str) -> Hello {
         node: name.into(),
         version: "0.1.0".into(),
         boot_id: "b".into(),
-        features: stor_proto::Features::BACKUPS.bits(),
+        features: stor_proto::Features::BACKUPS.bits() | stor_proto::Features::TRANSFERS.bits(),
         data_address: if name.starts_with('s') {
             format!("127.0.0.1:3{name}")
         } else {
