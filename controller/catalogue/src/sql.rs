@@ -371,9 +371,9 @@ statements! {
         shared = excluded.shared, number = excluded.number";
     /// Stores the attachment of an engine that an adoption found running. An existing attachment keeps its
     /// `shared` flag and its number.
-    SET_ADOPTED_ATTACHMENT = "INSERT INTO attachments (volume, transport, read_only, purpose, detaching) \
-        VALUES (?, ?, ?, ?, 0) ON CONFLICT (volume) DO UPDATE SET transport = excluded.transport, \
-        read_only = excluded.read_only, purpose = excluded.purpose, detaching = 0";
+    SET_ADOPTED_ATTACHMENT = "INSERT INTO attachments (volume, transport, read_only, purpose, detaching, number) \
+        VALUES (?1, ?2, ?3, ?4, 0, COALESCE(?5, 0)) ON CONFLICT (volume) DO UPDATE SET transport = ?2, \
+        read_only = ?3, purpose = ?4, detaching = 0, number = COALESCE(?5, number)";
     /// `?` is a JSON list of volume ids.
     SECONDARIES = "SELECT volume, node, number, transport, read_only, detaching, cut_off FROM guests \
         WHERE volume IN (SELECT value FROM json_each(?)) ORDER BY volume, node";

@@ -44,8 +44,9 @@ const INHERITED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to take an inherited lock.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Fallback directory for sockets whose path in the state directory would be too long.
-const FALLBACK_SOCKET_DIR: &str = "/run/stor";
+/// The directory for files that must not reach a disk, and for sockets whose path in the state directory would be
+/// too long.
+const RUNTIME_DIR: &str = "/run/stor";
 
 /// An error that makes a state directory unusable.
 #[derive(Debug, Error)]
@@ -102,7 +103,7 @@ pub enum StateDirError {
     },
     /// The path is too long for sockets, and the fallback directory is unusable.
     #[error("{} is too long for unix socket paths (at most {MAX_SOCKET_PATH} bytes including the socket name), \
-         and the fallback {FALLBACK_SOCKET_DIR} cannot be used ({source}): choose a shorter --state-dir", path.display())]
+         and the fallback {RUNTIME_DIR} cannot be used ({source}): choose a shorter --state-dir", path.display())]
     TooLong {
         /// The state directory.
         path: PathBuf,
@@ -269,7 +270,7 @@ fn socket_directory(root: &Path) -> Result<PathBuf, StateDirError> {
     }
     let hash = blake3::hash(root.as_os_str().as_bytes()).to_hex();
     let name = hash.get(..12).unwrap_or_default();
-    let directory = Path::new(FALLBACK_SOCKET_DIR).join(name);
+    let directory = Path::new(RUNTIME_DIR).join(name);
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use stor_replication::ids::VolumeId;
 
-use super::{MAX_SOCKET_PATH, StateDirError, create_directory, system};
+use super::{MAX_SOCKET_PATH, RUNTIME_DIR, StateDirError, create_directory, system};
 
 /// Marker file in an engine's directory. If it exists, the labels of the volume's devices include the node
 /// name.
@@ -63,6 +63,26 @@ impl Paths {
     /// The default key directory.
     pub fn keys(&self) -> PathBuf {
         self.root.join("keys")
+    }
+
+    /// The file that holds the data key of an attached volume. It is in memory, so a stolen disk does not have it.
+    pub fn data_key(&self, volume: VolumeId) -> PathBuf {
+        Path::new(RUNTIME_DIR).join(format!("keys/{volume}.{}", self.node))
+    }
+
+    /// Creates the directory of [`Paths::data_key`].
+    pub fn create_data_key_dir(&self) -> Result<(), StateDirError> {
+        create_directory(&Path::new(RUNTIME_DIR).join("keys"))
+    }
+
+    /// Removes a volume's data key, if it is stored.
+    pub fn remove_data_key(&self, volume: VolumeId) -> Result<(), StateDirError> {
+        let path = self.data_key(volume);
+        // A satellite without root privileges may be unable to search the directory, and then has no key there.
+        if path.exists() {
+            fs::remove_file(&path).map_err(|error| system("remove", &path, error))?;
+        }
+        Ok(())
     }
 
     /// The parent of all engine directories.
@@ -139,6 +159,7 @@ impl Paths {
 
     /// Removes an engine's directories and its mount point.
     pub fn remove_engine(&self, volume: VolumeId) -> Result<(), StateDirError> {
+        self.remove_data_key(volume)?;
         for path in [self.engine_sockets(volume), self.engine(volume)] {
             match fs::remove_dir_all(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

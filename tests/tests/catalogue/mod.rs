@@ -14,4 +14,4 @@ pub(crate) mod commands;
 pub(crate) mod disks_only;
 mod linear;
 mod register;
-mod restored;
+pub(crate) mod restored;

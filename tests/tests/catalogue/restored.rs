@@ -62,7 +62,7 @@ fn peer(cluster: &Cluster, controller: &str) -> anyhow::Result<String> {
 
 /// Restores the first controller from the backup, with its previous directory and addresses. The other
 /// controllers join it as new members.
-fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
+pub(crate) fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
     for name in CONTROLLERS {
         fs::rename(
             cluster.dir().join(name),

@@ -57,7 +57,7 @@ fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
         install_key(cluster, CLIENT, PASSPHRASE)?;
         let medium = volume.attach_socket()?;
         image.write(&medium, 0, 64 << 10)?;
-        let stored = stored_key(cluster, volume, CLIENT)?;
+        let stored = stored_key(volume, CLIENT)?;
         ensure!(fs::metadata(&stored)?.permissions().mode() & 0o777 == 0o600);
 
         let rekey = |from: &str, to: &str| format!("volume rekey db1 --key-file {from} --new-key-file {to}");

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod adoption;
 mod keys;
 mod secrecy;
 
@@ -39,9 +40,8 @@ fn install_key(cluster: &Cluster, node: &str, passphrase: &str) -> anyhow::Resul
 }
 
 /// The file in which a node keeps the data key of an attached volume.
-fn stored_key(cluster: &Cluster, volume: Volume<'_>, node: &str) -> anyhow::Result<PathBuf> {
-    let engines = cluster.dir().join(node).join("engines");
-    Ok(engines.join(volume.get()?.id).join("data-key"))
+fn stored_key(volume: Volume<'_>, node: &str) -> anyhow::Result<PathBuf> {
+    Ok(format!("/run/stor/keys/{}.{node}", volume.get()?.id).into())
 }
 
 /// Creates `db1` with two replicas and the key file `key`.

@@ -70,7 +70,7 @@ fn only_the_clients_see_plaintext_or_keys() -> anyhow::Result<()> {
         let mut allowed = Vec::new();
         for node in [CLIENT, second] {
             allowed.extend([
-                stored_key(cluster, volume, node)?,
+                stored_key(volume, node)?,
                 cluster.dir().join(node).join("keys/tenant"),
             ]);
         }
@@ -104,7 +104,7 @@ fn only_the_clients_see_plaintext_or_keys() -> anyhow::Result<()> {
         image.check(&secondary)?;
         volume.detach(second)?;
         for node in [CLIENT, second] {
-            let path = stored_key(cluster, volume, node)?;
+            let path = stored_key(volume, node)?;
             wait::until(wait::LONG, "the data key is removed", || Ok(!path.exists()))?;
         }
         image.check_replicas(cluster, volume)

@@ -388,7 +388,8 @@ impl Apply<'_> {
                 .bind(&id)
                 .bind(&owner.transport)
                 .bind(owner.read_only)
-                .bind(owner.purpose.word()),
+                .bind(owner.purpose.word())
+                .bind(owner.attachment.map(integer)),
         }
         .execute(&mut *self.conn)
         .await?;

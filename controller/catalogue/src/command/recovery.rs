@@ -75,4 +75,7 @@ pub struct AdoptedOwner {
     pub read_only: bool,
     /// Whether the engine runs for a user or for maintenance.
     pub purpose: Purpose,
+    /// The number that the attachment of an encrypted volume keeps, because its node holds the data key for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attachment: Option<u64>,
 }

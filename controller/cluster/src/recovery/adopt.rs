@@ -18,7 +18,7 @@ mod explain;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose};
+use stor_catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose, VolumeFormat};
 use stor_catalogue::row::Volume;
 use stor_proto::satellite::{ReplicaState, Stored};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId};
@@ -146,7 +146,7 @@ pub fn adoption(
         owner: owner(id, row, findings),
         replicas,
         tenant: None,
-        format: stor_catalogue::command::VolumeFormat::default(),
+        format: format_in_use(id, findings),
     };
     Ok(AdoptionPlan {
         steps: steps(&candidates, best, &adoption, row),
@@ -273,6 +273,18 @@ fn size(candidates: &[Candidate<'_>], current: &BTreeSet<ReplicaId>, row: Option
     held.max(row.map_or(0, |row| row.row.size))
 }
 
+/// The format with which an engine serves the volume. Adopting it with another one would corrupt a device in use.
+fn format_in_use(id: VolumeId, findings: &Findings<'_>) -> VolumeFormat {
+    let formats = findings.engines(id).iter().map(|(_, engine)| VolumeFormat {
+        sector_size: Some(engine.sector_size).filter(|size| *size == 512),
+        wrapped_key: Some(engine.wrapped_key.clone()).filter(|key| !key.is_empty()),
+    });
+    formats
+        .into_iter()
+        .find(|format| !format.is_default())
+        .unwrap_or_default()
+}
+
 /// The attachment to keep: that of the running engine with the highest epoch, unless a replica has seen a
 /// higher epoch.
 fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<AdoptedOwner> {
@@ -295,6 +307,7 @@ fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<
     };
     Some(AdoptedOwner {
         node: (*node).to_owned(),
+        attachment: (!engine.wrapped_key.is_empty()).then_some(engine.desired_attachment),
         read_only: engine.read_only,
         purpose: if transport == "none" {
             Purpose::Maintenance

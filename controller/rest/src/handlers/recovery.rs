@@ -117,7 +117,15 @@ pub(super) async fn adopt(
         }
         let mut adopting = planned.map_err(|error| adoption_failure(&name, row.as_ref(), &error))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
-        adopting.adoption.format = format;
+        if adopting.adoption.format.is_default()
+            && adopting
+                .adoption
+                .owner
+                .as_ref()
+                .is_none_or(|owner| owner.transport == "none")
+        {
+            adopting.adoption.format = format;
+        }
         if !adopting.adoption.format.is_default() {
             let action = Action::AdoptVolume(adopting.adoption.clone());
             crate::response::check_supported(&ctx, stor_catalogue::feature_version::VOLUME_FORMATS, &action)

@@ -1,6 +1,6 @@
 //! The data key of an encrypted volume, for the life of one attachment.
 //!
-//! The key is stored in the engine's directory with the attachment number. A new engine or agent therefore
+//! The key is stored under `/run` with the attachment number. A new engine or agent therefore
 //! needs no passphrase, even after a rekey, and a new attachment always does.
 
 use std::fs;
@@ -122,20 +122,20 @@ impl VolumeTask {
     }
 
     fn key_file(&self) -> PathBuf {
-        self.context.paths.engine(self.volume).join("data-key")
+        self.context.paths.data_key(self.volume)
     }
 
     fn store_key(&self, attachment: u64, key: &DataKey) -> io::Result<()> {
         let paths = &self.context.paths;
+        // A stale key is found through its engine's directory.
         paths.create_engine_dirs(self.volume).map_err(io::Error::other)?;
+        paths.create_data_key_dir().map_err(io::Error::other)?;
         let content = format!("{attachment} {}\n", *key.expose());
         atomic_file::replace(&self.key_file(), content.as_bytes(), OWNER_ONLY)
     }
 
     fn remove_key_file(&self) {
-        if let Err(error) = fs::remove_file(self.key_file())
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = self.context.paths.remove_data_key(self.volume) {
             tracing::error!(volume = %self.volume, %error, "cannot remove the volume's stored key");
         }
     }

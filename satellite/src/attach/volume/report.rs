@@ -56,6 +56,13 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
         secondaries_revision: report.map_or(0, |report| report.secondaries_revision),
         fenced: task.fenced,
+        sector_size: task.engine.as_ref().map_or(0, |engine| engine.sector_size),
+        wrapped_key: task
+            .engine
+            .as_ref()
+            .and_then(|engine| engine.wrapped_key.clone())
+            .unwrap_or_default(),
+        desired_attachment: task.engine.as_ref().map_or(0, |engine| engine.attachment),
         locked: task.running.is_none() && !task.key.problem().is_empty(),
         faults: report
             .iter()
