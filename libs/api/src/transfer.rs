@@ -15,6 +15,8 @@ pub const BLOCK_BYTES: usize = 64 << 10;
 pub const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The volume property that holds the length of an imported image, if the volume's size had to be rounded up.
 pub const IMAGE_BYTES_PROPERTY: &str = "stor/image-bytes";
+/// The volume property that accompanies [`IMAGE_BYTES_PROPERTY`]: the checksum of the data as it was imported.
+pub const IMAGE_CHECKSUM_PROPERTY: &str = "stor/image-checksum";
 /// The problem code for an import whose name is held by an earlier import, or by a volume being deleted.
 pub const NAME_BUSY: &str = "name-busy";
 
@@ -123,6 +125,9 @@ pub struct Transfer {
     /// Length of the image that the volume was imported from, if the size is that length rounded up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_bytes: Option<u64>,
+    /// Checksum of the stored data after that import. `image_bytes` applies only while the data has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_checksum: Option<String>,
     /// While verifying: the offset that the slowest node has reached.
     pub verified_bytes: u64,
 }

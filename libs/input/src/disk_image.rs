@@ -87,6 +87,10 @@ pub fn sector_hint(head: &[u8]) -> Option<SectorHint> {
             return hint(sector < 4096, "a FAT or NTFS file system");
         }
     }
+    // What these contain is out of sight, and 512-byte sectors suit any file system.
+    if (0..4).any(|sector| has(head, sector * 512, b"LABELONE")) || has(head, 0, b"LUKS\xba\xbe") {
+        return hint(true, "an LVM or LUKS header");
+    }
     // The block size is 1024 shifted left by this field.
     if has(head, 1080, &[0x53, 0xef]) && u32::from_le_bytes(field(head, 1048)?) < 2 {
         return hint(true, "an ext file system with blocks of less than 4096 bytes");
@@ -122,9 +126,11 @@ mod tests {
 
     #[test]
     fn sector_size_follows_the_contents() {
-        let cases: [(Parts<'_>, _); 11] = [
+        let cases: [(Parts<'_>, _); 13] = [
             (&[], None),
             (&[BOOT], None),
+            (&[(512, b"LABELONE")], Some(512)),
+            (&[(0, b"LUKS\xba\xbe")], Some(512)),
             (&[BOOT, PARTITION], Some(512)),
             (&[BOOT, PARTITION, (512, b"EFI PART")], Some(512)),
             (&[BOOT, PARTITION, (4096, b"EFI PART")], Some(4096)),

@@ -65,7 +65,16 @@ fn pipes_work_with_and_without_a_size() -> anyhow::Result<()> {
             cluster,
             "cat in | storctl volume import a -; storctl volume export a - | cmp - in",
         )?;
-        let streamed = shell(cluster, "cat in | storctl volume import b - --size 16Mi")?;
+        refused(
+            cluster,
+            "cat in | storctl volume import short - --size 16Mi",
+            "ended after",
+        )?;
+        super::faults::wait_until_gone(cluster, "short")?;
+        let streamed = shell(
+            cluster,
+            "cat in /dev/zero | head -c 16M >whole || true; cat whole | storctl volume import b - --size 16Mi",
+        )?;
         ensure!(checksum(&spooled)? == checksum(&streamed)?);
         shell(
             cluster,

@@ -1,6 +1,6 @@
 //! The start and the end of imports and exports.
 
-use stor_api::transfer::{IMAGE_BYTES_PROPERTY, is_padded};
+use stor_api::transfer::{IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, is_padded};
 use uuid::Uuid;
 
 use super::recovery::ensure_verified;
@@ -180,6 +180,9 @@ impl Apply<'_> {
             volume
                 .properties
                 .insert(IMAGE_BYTES_PROPERTY.to_owned(), image_bytes.to_string());
+            volume
+                .properties
+                .insert(IMAGE_CHECKSUM_PROPERTY.to_owned(), checksum.to_owned());
             sqlx::query(sql::SET_VOLUME_PROPERTIES)
                 .bind(json(&volume.properties)?)
                 .bind(integer(self.index))

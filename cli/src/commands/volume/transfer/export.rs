@@ -182,7 +182,13 @@ async fn download(
     cipher: Option<Cipher>,
 ) -> Result<Written, Failure> {
     let (sender, chunks) = mpsc::channel(1);
-    let (path, lengths) = (path.to_owned(), (transfer.image_bytes, transfer.size_bytes));
+    let (path, lengths) = (
+        path.to_owned(),
+        (
+            transfer.image_bytes.zip(transfer.image_checksum.clone()),
+            transfer.size_bytes,
+        ),
+    );
     let writer = blocking(move || {
         write_chunks(chunks, sink, cipher.as_ref(), lengths).map_err(|error| write_failure(&path, &error))
     });
@@ -239,14 +245,18 @@ fn write_chunks(
     mut chunks: mpsc::Receiver<Option<Chunk>>,
     mut sink: Sink,
     cipher: Option<&Cipher>,
-    (image_bytes, size): (Option<u64>, u64),
+    (image, size): (Option<(u64, String)>, u64),
 ) -> std::io::Result<Written> {
     let (mut checksum, mut data_bytes) = (ContentChecksum::default(), 0);
+    let mut ciphertext = ContentChecksum::default();
     while let Some(Chunk { offset, mut data }) =
         chunks.blocking_recv().ok_or(std::io::ErrorKind::Interrupted)?
     {
         data_bytes += data.len() as u64;
         if let Some(cipher) = cipher {
+            if image.is_some() {
+                ciphertext.update(offset, &data);
+            }
             cipher.decrypt(offset, &mut data);
         }
         checksum.update(offset, &data);
@@ -254,8 +264,10 @@ fn write_chunks(
             sink.write(offset + run.start as u64, data.get(run).unwrap_or_default())?;
         }
     }
-    // The padding of an imported image is dropped only while it holds no data.
-    let length = image_bytes.filter(|length| sink.end <= *length).unwrap_or(size);
+    // A changed volume keeps its padding: a file system may have grown over it without writing there.
+    let stored = cipher.map_or(&checksum, |_| &ciphertext).to_hex();
+    let unchanged = image.filter(|(length, imported)| *imported == stored && sink.end <= *length);
+    let length = unchanged.map_or(size, |(length, _)| length);
     Ok(Written {
         file: sink.finish(length)?,
         length,

@@ -37,7 +37,8 @@ pub(crate) struct ImportArgs {
     /// Image file or block device; `-` reads standard input
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Size of the volume; without it, a pipe is first copied to a temporary file [default: the size of the image]
+    /// Size of the volume, which a pipe must fill; without it, a pipe is first copied to a temporary file
+    /// [default: the size of the image]
     #[arg(long, value_parser = parse::volume_size)]
     size: Option<VolumeSize>,
     /// Logical sector size: 512 or 4096 [default: what the image needs, otherwise from the class, otherwise 4096]
@@ -98,11 +99,19 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     if context.dry_run {
         return context.out.plan(&context.client.plan_import(&request).await?);
     }
-    let file = source.name.clone();
+    let (file, is_streamed) = (source.name.clone(), source.length.is_none());
     let work = async {
         let transfer = start(&session, &request).await?;
         let cipher = cipher(&transfer, key_file.as_ref())?;
         let (contents, data_bytes) = upload(&session, source, transfer.size_bytes, cipher).await?;
+        // The end of a pipe is also what a failure of its producer looks like.
+        if is_streamed && volume_size(contents.length).is_none_or(|size| size < transfer.size_bytes) {
+            let title = format!(
+                "{file} ended after {} bytes, but --size is {}",
+                contents.length, transfer.size_bytes
+            );
+            return Err(Failure::failed(title).help("check the program that writes the pipe; for a larger volume, give the image's size and resize afterwards"));
+        }
         let stored = contents.encrypted.as_ref().unwrap_or(&contents.plain);
         let summary = ImportSummary::new(stored.to_hex(), contents.length);
         session

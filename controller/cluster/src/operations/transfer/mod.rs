@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use stor_api::objects::ReplicaState;
 use stor_api::transfer::{
-    self as api, ExportRequest, IMAGE_BYTES_PROPERTY, ImportRequest, ImportSummary, TransferState, is_padded,
+    self as api, ExportRequest, IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, ImportRequest, ImportSummary,
+    TransferState, is_padded,
 };
 use stor_catalogue::command::NewSnapshot;
 use stor_catalogue::feature_version::VOLUME_FORMATS;
@@ -197,6 +198,7 @@ pub fn renew<'a>(ctx: &'a Context, id: &'a str) -> BoxFuture<'a, Result<api::Tra
             .properties
             .get(IMAGE_BYTES_PROPERTY)
             .and_then(|text| text.parse().ok());
+        shown.image_checksum = volume.properties.get(IMAGE_CHECKSUM_PROPERTY).cloned();
         shown.image_bytes = recorded.filter(|bytes| is_padded(*bytes, shown.size_bytes));
         Ok(shown)
     })
