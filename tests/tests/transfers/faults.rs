@@ -126,7 +126,7 @@ fn interrupted_transfers_leave_nothing_behind() -> anyhow::Result<()> {
     })?;
     wait_until_gone(cluster, "abandoned")?;
     // Its pipe has been silent for longer than a lease.
-    stalled.send(&noise(2, MIB))?;
+    stalled.send(&noise(2, 4 * MIB))?;
     let (succeeded, text) = stalled.finish()?;
     ensure!(succeeded, "{text}");
     cluster.check_no_orphans()
