@@ -1,0 +1,1 @@
+"""Shared code of `bench/run` and `bench/scale`. It uses only the standard library."""

@@ -1,0 +1,109 @@
+"""A quickstart cluster on loopback: controllers c1 to c3, storage nodes s1 to s3 and the client node k1."""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from . import process
+from .api import Api, ApiError, Object
+from .fio import Target
+from .options import Build
+
+CLIENT = "k1"
+CONTROLLERS = ("c1", "c2", "c3")
+STORAGE_NODES = ("s1", "s2", "s3")
+START_TIMEOUT = 180
+
+
+class Cluster:
+    """A running cluster. It uses only commands and files that release 0.1.0 has, except for encryption."""
+
+    def __init__(self, build: Build, directory: Path, plain: bool) -> None:
+        self.build, self.dir = build, directory
+        # The user's variables may name another cluster.
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("STOR_")}
+        self.env["STOR_DEVICE_DIR"] = str(directory / "devices")
+        if plain:
+            self.env["STOR_PLAIN_DATA"] = "true"
+        self.api = Api(self.socket(CONTROLLERS[0]))
+
+    def socket(self, controller: str) -> Path:
+        return self.dir / controller / "api.sock"
+
+    def ctl(self, *words: str | Path, timeout: int = 180) -> str:
+        options = ["--url", f"unix:{self.socket(CONTROLLERS[0])}", "--timeout", f"{timeout}s", "--yes"]
+        return process.run([self.build.programs / "storctl", *words, *options], self.env, timeout + 10)
+
+    def pid(self, name: str) -> int:
+        return int((self.dir / "run" / f"{name}.pid").read_text())
+
+    def daemons(self) -> dict[str, int]:
+        return {path.stem: self.pid(path.stem) for path in sorted((self.dir / "run").glob("*.pid"))}
+
+    def engines(self) -> dict[str, int]:
+        """Returns the pids of the engines by volume id."""
+        files = self.dir.glob("*/engines/*/pid")
+        return {path.parent.name: int(path.read_text().split()[0]) for path in files}
+
+    def volume(self, name: str) -> Object:
+        return self.api.get(f"/volumes/{name}")
+
+    def create(self, name: str, size: int, replicas: int = 2, encrypted: bool = False) -> None:
+        options: list[str | Path] = []
+        if encrypted:
+            key = self.dir / CLIENT / "keys" / name
+            key.parent.mkdir(parents=True, exist_ok=True)
+            key.write_bytes(os.urandom(32))
+            options = ["--encrypt", "--key-file", key]
+        self.ctl("volume", "create", name, str(size), "--replicas", str(replicas), *options)
+
+    def can_encrypt(self) -> bool:
+        return "--encrypt" in self.ctl("volume", "create", "--help")
+
+    def attach(self, name: str, node: str = CLIENT, label: str = "") -> Target:
+        """Attaches a volume as an NBD export. Its servers are its engine and all daemons."""
+        self.ctl("volume", "attach", name, "--node", node, "--transport", "socket")
+        volume = self.volume(name)
+        return Target(
+            label or f"{self.build.name}, volume {name}",
+            {"ioengine": "nbd", "uri": volume["attachments"][0]["nbd_uri"]},
+            [*self.daemons().values(), self.engines()[volume["id"]]],
+        )
+
+    def is_ready(self) -> bool:
+        try:
+            pools = self.api.get("/pools")["items"]
+        except ApiError:
+            return False
+        return [pool["state"] for pool in pools] == ["ready"] * len(STORAGE_NODES)
+
+    def kill_remaining(self) -> None:
+        """Kills the processes in the pid files that the quickstart has not stopped."""
+        for pid in [*self.engines().values(), *self.daemons().values()]:
+            with suppress(OSError):
+                if os.fsencode(self.dir) in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    os.kill(pid, signal.SIGKILL)
+
+
+@contextmanager
+def start(build: Build, work: Path, plain: bool = False) -> Iterator[Cluster]:
+    """Runs a new cluster until the block ends, and then deletes it. `plain` disables TLS for volume data."""
+    # The name is short because the path of a unix socket has at most 107 bytes.
+    with TemporaryDirectory(prefix="", dir=work) as parent:
+        cluster = Cluster(build, Path(parent) / "c", plain)
+        log = Path(parent) / "quickstart.log"
+        command: process.Command = [build.programs / "storctl", "quickstart", "--empty", "--dir", cluster.dir]
+        try:
+            with process.daemon(command, log, cluster.env, signal.SIGINT) as child, closing(cluster.api):
+
+                def is_ready() -> bool:
+                    process.require_running(child, log)
+                    return cluster.is_ready()
+
+                process.wait_for(f"the cluster of {build.name}", is_ready, START_TIMEOUT)
+                yield cluster
+        finally:
+            cluster.kill_remaining()
