@@ -24,6 +24,9 @@ impl Features {
     /// The satellite acts on `Engine.sector_size` and `Engine.wrapped_key`.
     pub const VOLUME_FORMATS: Self = Self(1 << 11);
 
+    /// After the first whole message, both sides send only changes: `StatusDelta` and `DesiredDelta`.
+    pub const DELTAS: Self = Self(1 << 12);
+
     /// The satellite writes and reads the chunks of imports and exports.
     pub const TRANSFERS: Self = Self(1 << 16);
 
@@ -33,6 +36,7 @@ impl Features {
             | Self::POOL_REPLACEMENT.0
             | Self::SNAPSHOT_TRANSFER.0
             | Self::BACKUPS.0
+            | Self::DELTAS.0
             | Self::TRANSFERS.0
             | Self::VOLUME_FORMATS.0,
     );
@@ -45,6 +49,12 @@ impl Features {
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
         self.0 & features.0 == features.0
+    }
+
+    /// The set without `features`.
+    #[must_use]
+    pub fn without(self, features: Self) -> Self {
+        Self(self.0 & !features.0)
     }
 
     /// The value of the protobuf field.

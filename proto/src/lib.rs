@@ -1,11 +1,12 @@
 //! The gRPC messages between Stor's daemons, generated from the `.proto` files of this folder.
 
+pub mod delta;
 mod features;
 
 pub use features::Features;
 
 /// Maximum size of a satellite session message in either direction, in bytes. The desired state and the
-/// status are sent in full every time. The limit allows about 100,000 replicas, or 500,000 snapshot replicas.
+/// status are sent in full at the start of a session. The limit allows about 100,000 replicas, or 500,000 snapshot replicas.
 pub const MAX_SESSION_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Maximum size of a session message from a tenant's node, in bytes. Such a node reports only its

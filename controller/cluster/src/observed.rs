@@ -1,31 +1,34 @@
 //! Observed state: the heartbeats, free space and progress that satellites report. Only the leader keeps it,
 //! in memory. A new leader receives it again within seconds.
 //!
-//! Each report is complete, so a node's newest report replaces all earlier ones. Readers take a cheap
-//! [`Observations`] snapshot and join it with catalogue rows. Reports are never written to the catalogue
-//! directly.
+//! A node's newest report replaces all earlier ones, and [`Observed::take_changes`] lists what differs. Readers
+//! take a cheap [`Observations`] snapshot and join it with catalogue rows. Reports are never written to the
+//! catalogue directly.
 
+mod changes;
 pub mod duplicates;
 mod engine_counters;
+mod report;
+mod shared_map;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use stor_catalogue::{is_newer_view, row};
-use stor_pki::RevokedKeys;
+use stor_catalogue::is_newer_view;
 use stor_proto::Features;
 use stor_proto::satellite::{
-    BackupJobStatus, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
-    SnapshotReplicaStatus, StateDirectory, Status,
+    BackupJobStatus, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::VolumeRow;
 use tokio::sync::watch;
 use uuid::Uuid;
 
+pub use self::changes::ReportChanges;
 use self::duplicates::{Conflict, Duplicates};
+pub use self::report::NodeReport;
+pub use self::shared_map::SharedMap;
 use crate::wait_clock::Overdue;
 
 /// How often a satellite reports.
@@ -43,132 +46,13 @@ const UNREGISTERED_NODE_RETENTION: Duration = Duration::from_mins(1);
 /// Maximum number of unregistered nodes to remember. A longer list would not help the operator.
 const MAX_UNREGISTERED_NODES: usize = 64;
 
-/// The last report of one node.
-#[derive(Clone, Debug)]
-pub struct NodeReport {
-    /// Arrival time, on this machine's monotonic clock.
-    pub at: Instant,
-    /// Arrival time, in human-readable form.
-    pub time: String,
-    /// The session features that the node and this controller share.
-    pub features: Features,
-    /// Pools by name.
-    pub pools: BTreeMap<String, PoolStatus>,
-    /// Deleted pools whose storage the node cannot release.
-    pub unreleased_pools: Vec<LeftPool>,
-    /// Replica status by volume and replica id.
-    pub replicas: HashMap<(VolumeId, ReplicaId), ReplicaStatus>,
-    /// Engine status by volume.
-    pub engines: HashMap<VolumeId, EngineStatus>,
-    /// Snapshot replica status by snapshot and replica id.
-    pub copies: HashMap<(SnapshotId, ReplicaId), SnapshotReplicaStatus>,
-    /// Backup job status by job ID.
-    pub backup_jobs: HashMap<Uuid, BackupJobStatus>,
-    /// Snapshots for which the node should hold a snapshot replica but cannot find it.
-    pub missing: BTreeSet<SnapshotId>,
-    /// Replicas that recovered from damaged metadata when they were opened.
-    pub repaired: Vec<(VolumeId, ReplicaId)>,
-    /// Pools in which the node has made a repair.
-    pub repaired_pools: Vec<String>,
-    /// Space in the node's state directory. `None` for a satellite of release 0.1.0.
-    pub state_directory: Option<StateDirectory>,
-    /// Block devices.
-    pub disks: Vec<Disk>,
-    /// File systems that could hold pools.
-    pub mounts: Vec<Mount>,
-    /// Whether the node's ublk driver is at or near its device limit.
-    pub ublk_exhausted: bool,
-    /// Timeline of the desired state that the node applies.
-    pub timeline: String,
-    /// Whether the node has scanned all its pools for replicas that are not in its desired state.
-    pub pools_scanned: bool,
-    /// Digest of the node's trust state, for comparison with the cluster's trust bundle.
-    pub trust_digest: String,
-    /// Revoked keys known to the node. Reported only while a restored catalogue may lack some revocations.
-    pub revoked: RevokedKeys,
-}
-
-impl NodeReport {
-    /// Indexes a report. Entries without a valid volume id are dropped, because they cannot belong to Stor.
-    pub fn new(status: Status, at: Instant, time: String) -> Self {
-        let id = |text: &str| Uuid::from_str(text).ok().map(VolumeId);
-        let repaired = status
-            .replicas
-            .iter()
-            .filter(|replica| !replica.repaired.is_empty());
-        let repaired = repaired
-            .filter_map(|replica| Some((id(&replica.volume_id)?, ReplicaId(replica.replica))))
-            .collect();
-        let repaired_pools = status.pools.iter().filter(|pool| !pool.repaired.is_empty());
-        let repaired_pools = repaired_pools.map(|pool| pool.name.clone()).collect();
-        let missing = status
-            .snapshots
-            .iter()
-            .filter(|copy| copy.state() == SnapshotReplicaState::Missing)
-            .filter_map(|copy| Uuid::from_str(&copy.snapshot_id).ok().map(SnapshotId))
-            .collect();
-        Self {
-            missing,
-            repaired,
-            repaired_pools,
-            at,
-            time,
-            features: Features::default(),
-            pools: status
-                .pools
-                .into_iter()
-                .map(|pool| (pool.name.clone(), pool))
-                .collect(),
-            replicas: status
-                .replicas
-                .into_iter()
-                .filter_map(|replica| Some(((id(&replica.volume_id)?, ReplicaId(replica.replica)), replica)))
-                .collect(),
-            engines: status
-                .engines
-                .into_iter()
-                .map(engine_counters::validated)
-                .filter_map(|engine| Some((id(&engine.volume_id)?, engine)))
-                .collect(),
-            copies: status
-                .snapshots
-                .into_iter()
-                .filter_map(|copy| {
-                    let id = Uuid::from_str(&copy.snapshot_id).ok().map(SnapshotId)?;
-                    Some(((id, ReplicaId(copy.replica)), copy))
-                })
-                .collect(),
-            backup_jobs: status
-                .backup_jobs
-                .into_iter()
-                .filter_map(|job| Some((job.id.parse().ok()?, job)))
-                .collect(),
-            unreleased_pools: status.left_pools,
-            state_directory: status.state_directory,
-            disks: status.disks,
-            mounts: status.mounts,
-            ublk_exhausted: status.ublk_exhausted,
-            timeline: status.timeline,
-            pools_scanned: status.searched,
-            trust_digest: status.trust_digest,
-            revoked: RevokedKeys::from_bytes(&status.revoked),
-        }
-    }
-}
-
-impl NodeReport {
-    /// The node's report for a pool. Until the pool has been ready once, a report for another revision is
-    /// ignored: it may describe a pool of the same name that was just deleted.
-    pub fn pool(&self, row: &row::Pool) -> Option<&PoolStatus> {
-        let report = self.pools.get(&row.spec.name)?;
-        (row.ready || report.revision == row.revision).then_some(report)
-    }
-}
+/// The last report of each node, shared with the snapshots until it changes.
+type Reports = Arc<BTreeMap<String, Arc<NodeReport>>>;
 
 /// A snapshot of the latest reports of all nodes.
 #[derive(Clone, Debug)]
 pub struct Observations {
-    nodes: BTreeMap<String, Arc<NodeReport>>,
+    nodes: Reports,
     now: Instant,
     presumed: BTreeSet<String>,
     unregistered: Vec<String>,
@@ -184,6 +68,10 @@ pub struct Observations {
 impl Observations {
     /// Creates a snapshot from reports keyed by node name.
     pub fn new(nodes: BTreeMap<String, Arc<NodeReport>>, now: Instant) -> Self {
+        Self::shared(Arc::new(nodes), now)
+    }
+
+    fn shared(nodes: Reports, now: Instant) -> Self {
         Self {
             nodes,
             now,
@@ -339,7 +227,9 @@ impl Observations {
 /// The store for incoming node reports.
 #[derive(Debug)]
 pub struct Observed {
-    nodes: Mutex<BTreeMap<String, Arc<NodeReport>>>,
+    nodes: Mutex<Reports>,
+    /// The changes that the reconciler has not taken yet.
+    pending: Mutex<ReportChanges>,
     unregistered: Mutex<BTreeMap<String, Instant>>,
     /// Machines that run with the identity of another machine.
     pub(crate) duplicates: Duplicates,
@@ -352,6 +242,7 @@ impl Default for Observed {
     fn default() -> Self {
         Self {
             nodes: Mutex::default(),
+            pending: Mutex::default(),
             unregistered: Mutex::default(),
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
@@ -362,10 +253,21 @@ impl Default for Observed {
 }
 
 impl Observed {
-    /// Stores a node's report, replacing the previous one.
-    pub fn record(&self, node: &str, report: NodeReport) {
-        self.lock().insert(node.to_owned(), Arc::new(report));
-        self.changes.send_modify(|n| *n = n.wrapping_add(1));
+    /// Stores a node's report, replacing the previous one, and announces any change of state.
+    pub fn record(&self, node: &str, report: impl Into<Arc<NodeReport>>) {
+        let report = report.into();
+        let earlier = Arc::make_mut(&mut self.lock()).insert(node.to_owned(), Arc::clone(&report));
+        let changes = ReportChanges::between(node, earlier.as_deref(), &report);
+        if !changes.is_empty() {
+            self.pending().merge(changes);
+            self.changes.send_modify(|n| *n = n.wrapping_add(1));
+        }
+    }
+
+    /// Returns the changes since the previous call. A snapshot that is taken afterwards includes them. Only the
+    /// reconciler may call this.
+    pub fn take_changes(&self) -> ReportChanges {
+        std::mem::take(&mut self.pending())
     }
 
     /// Records that an unregistered node has dialled.
@@ -379,7 +281,7 @@ impl Observed {
 
     /// Discards all reports. Reports from an earlier leadership term are out of date.
     pub fn clear(&self) {
-        self.lock().clear();
+        *self.lock() = Reports::default();
         self.duplicates.clear();
         self.set_overdue(Overdue::default());
     }
@@ -396,13 +298,13 @@ impl Observed {
 
     /// Forgets a deleted node.
     pub fn forget(&self, node: &str) {
-        self.lock().remove(node);
+        Arc::make_mut(&mut self.lock()).remove(node);
         self.duplicates.forget(node);
     }
 
     /// Takes a snapshot of the current reports.
     pub fn snapshot(&self) -> Observations {
-        let mut observations = Observations::new(self.lock().clone(), Instant::now());
+        let mut observations = Observations::shared(Arc::clone(&self.lock()), Instant::now());
         let unregistered = self.unregistered.lock().unwrap_or_else(PoisonError::into_inner);
         observations.unregistered = unregistered
             .iter()
@@ -417,12 +319,16 @@ impl Observed {
         observations
     }
 
-    /// A counter that changes with every report.
+    /// A counter that changes with every report that changes any state; see [`ReportChanges`].
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<NodeReport>>> {
+    fn pending(&self) -> MutexGuard<'_, ReportChanges> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Reports> {
         // A panic while the lock was held cannot have left the map inconsistent.
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }

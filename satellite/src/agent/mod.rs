@@ -160,7 +160,9 @@ pub async fn run(
         boot_id: boot_id.clone(),
         data_address: data_address(&options, server.as_ref())?,
         transports: transports::probe(options.transports.as_deref()),
-        features: stor_proto::Features::SUPPORTED.bits(),
+        features: stor_proto::Features::SUPPORTED
+            .without(stor_proto::Features::DELTAS)
+            .bits(),
         process: uuid::Uuid::new_v4().to_string(),
         // The session sets this field.
         duplicate: false,

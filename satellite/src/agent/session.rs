@@ -513,7 +513,7 @@ impl Session {
                 Ok(())
             }
             // An unknown message from a newer release.
-            None => Ok(()),
+            Some(FromController::DesiredDelta(_)) | None => Ok(()),
         }
     }
 

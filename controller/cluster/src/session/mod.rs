@@ -13,6 +13,7 @@ mod backup_jobs;
 pub mod desired;
 mod limits;
 mod notify;
+mod status;
 #[cfg(test)]
 mod tests;
 mod view_changes;
@@ -20,7 +21,7 @@ pub mod wire;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::Stream;
 use stor_attach_token::Seconds;
@@ -41,8 +42,9 @@ pub use limits::SizeLimitedService;
 pub use notify::watch_desired_state;
 
 use self::admission::Peer;
-use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader, now};
-use crate::observed::{HEARTBEAT, NodeReport};
+use self::status::StatusReceiver;
+use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader};
+use crate::observed::HEARTBEAT;
 use crate::security::attach_tokens::{self, Issuer};
 use crate::security::ca_rotation;
 use stor_catalogue::load;
@@ -164,11 +166,17 @@ async fn run(
     }
     let (row, mut claim) = admission::admit(cluster, &hello, peer, out).await?;
     tracing::info!(node = %hello.node, version = %hello.version, "satellite connected");
+    let mut features = Features::shared_with(hello.features);
+    if row.tenant.is_some() {
+        // The size limit of a whole status bounds the memory that a tenant's node can occupy.
+        features = features.without(Features::DELTAS);
+    }
     let session = Session {
         cluster,
         node: &hello.node,
         key,
-        features: Features::shared_with(hello.features),
+        features,
+        status: StatusReceiver::new(features, row.tenant.is_some()),
         is_tenant_node: row.tenant.is_some(),
         out,
         requests: Arc::new(Semaphore::new(if row.tenant.is_some() {
@@ -203,6 +211,7 @@ struct Session<'a> {
     key: &'a KeyId,
     /// The features that both sides support.
     features: Features,
+    status: StatusReceiver,
     /// Whether the node belongs to a tenant.
     is_tenant_node: bool,
     out: &'a Outgoing,
@@ -322,28 +331,15 @@ impl Session<'_> {
         }
     }
 
-    async fn handle_message(&self, message: FromSatellite, liveness: &Liveness) -> Result<(), Status> {
+    async fn handle_message(&mut self, message: FromSatellite, liveness: &Liveness) -> Result<(), Status> {
         liveness.record_message();
         match message.kind {
-            Some(from_satellite::Kind::Status(mut status)) => {
-                // A tenant's node only attaches volumes. Ignore anything that it reports about storage.
-                if self.is_tenant_node {
-                    status = stor_proto::satellite::Status {
-                        desired_revision: status.desired_revision,
-                        engines: status.engines,
-                        ublk_exhausted: status.ublk_exhausted,
-                        timeline: status.timeline,
-                        searched: status.searched,
-                        trust_digest: status.trust_digest,
-                        state_directory: status.state_directory,
-                        ..stor_proto::satellite::Status::default()
-                    };
-                }
-                let report = NodeReport {
-                    features: self.features,
-                    ..NodeReport::new(status, Instant::now(), now())
-                };
-                self.cluster.observed.record(self.node, report);
+            Some(from_satellite::Kind::Status(status)) => {
+                self.cluster.observed.record(self.node, self.status.whole(status));
+                Ok(())
+            }
+            Some(from_satellite::Kind::StatusDelta(delta)) => {
+                self.cluster.observed.record(self.node, self.status.delta(delta)?);
                 Ok(())
             }
             Some(from_satellite::Kind::Request(request)) => {

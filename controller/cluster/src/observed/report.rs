@@ -1,0 +1,202 @@
+//! The indexed status of one node, built from a whole status and updated by deltas.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+
+use stor_catalogue::row;
+use stor_pki::RevokedKeys;
+use stor_proto::Features;
+use stor_proto::delta::Counters as _;
+use stor_proto::satellite::{
+    BackupJobStatus, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
+    SnapshotReplicaStatus, StateDirectory, Status, StatusDelta, StatusKey,
+};
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
+use uuid::Uuid;
+
+use super::{SharedMap, engine_counters};
+
+/// The last report of one node.
+#[derive(Clone, Debug)]
+pub struct NodeReport {
+    /// Arrival time, on this machine's monotonic clock.
+    pub at: Instant,
+    /// Arrival time, in human-readable form.
+    pub time: String,
+    /// The session features that the node and this controller share.
+    pub features: Features,
+    /// Pools by name.
+    pub pools: BTreeMap<String, PoolStatus>,
+    /// Deleted pools whose storage the node cannot release.
+    pub unreleased_pools: Vec<LeftPool>,
+    /// Replica status by volume and replica id.
+    pub replicas: SharedMap<(VolumeId, ReplicaId), ReplicaStatus>,
+    /// Engine status by volume.
+    pub engines: SharedMap<VolumeId, EngineStatus>,
+    /// Snapshot replica status by snapshot and replica id.
+    pub copies: SharedMap<(SnapshotId, ReplicaId), SnapshotReplicaStatus>,
+    /// Backup job status by job ID.
+    pub backup_jobs: HashMap<Uuid, BackupJobStatus>,
+    /// Snapshots for which the node should hold a snapshot replica but cannot find it.
+    pub missing: BTreeSet<SnapshotId>,
+    /// Replicas that recovered from damaged metadata when they were opened.
+    pub repaired: Vec<(VolumeId, ReplicaId)>,
+    /// Pools in which the node has made a repair.
+    pub repaired_pools: Vec<String>,
+    /// Space in the node's state directory. `None` for a satellite of release 0.1.0.
+    pub state_directory: Option<StateDirectory>,
+    /// Block devices.
+    pub disks: Vec<Disk>,
+    /// File systems that could hold pools.
+    pub mounts: Vec<Mount>,
+    /// Whether the node's ublk driver is at or near its device limit.
+    pub ublk_exhausted: bool,
+    /// Timeline of the desired state that the node applies.
+    pub timeline: String,
+    /// Whether the node has scanned all its pools for replicas that are not in its desired state.
+    pub pools_scanned: bool,
+    /// Digest of the node's trust state, for comparison with the cluster's trust bundle.
+    pub trust_digest: String,
+    /// Revoked keys known to the node. Reported only while a restored catalogue may lack some revocations.
+    pub revoked: RevokedKeys,
+    /// The part of the status that belongs to no volume, without its counters.
+    pub(crate) node_state: Arc<Status>,
+}
+
+impl NodeReport {
+    /// Indexes a report. Entries without a valid volume id are dropped, because they cannot belong to Stor.
+    pub fn new(mut status: Status, at: Instant, time: String) -> Self {
+        let replicas = take(&mut status.replicas);
+        let (engines, snapshots) = (take(&mut status.engines), take(&mut status.snapshots));
+        let mut report = Self::without_volumes(status, at, time);
+        report.update_replicas(replicas, &[]);
+        report.update_engines(engines, &[]);
+        report.update_snapshots(snapshots, &[]);
+        report
+    }
+
+    /// The report that results from a delta. It shares all unchanged entries with this one.
+    #[must_use]
+    pub fn after(&self, delta: StatusDelta, at: Instant, time: String) -> Self {
+        let mut report = match delta.node {
+            Some(node) => Self {
+                features: self.features,
+                replicas: self.replicas.clone(),
+                engines: self.engines.clone(),
+                copies: self.copies.clone(),
+                missing: self.missing.clone(),
+                repaired: self.repaired.clone(),
+                ..Self::without_volumes(node, at, time)
+            },
+            None => Self {
+                at,
+                time,
+                ..self.clone()
+            },
+        };
+        report.update_replicas(delta.replicas, &delta.removed_replicas);
+        report.update_engines(delta.engines, &delta.removed_engines);
+        report.update_snapshots(delta.snapshots, &delta.removed_snapshots);
+        report
+    }
+
+    fn without_volumes(status: Status, at: Instant, time: String) -> Self {
+        let mut node_state = Status {
+            desired_revision: 0,
+            ..status.clone()
+        };
+        node_state.clear_counters();
+        let repaired_pools = status.pools.iter().filter(|pool| !pool.repaired.is_empty());
+        let repaired_pools = repaired_pools.map(|pool| pool.name.clone()).collect();
+        let pools = status.pools.into_iter().map(|pool| (pool.name.clone(), pool));
+        let jobs = status.backup_jobs.into_iter();
+        Self {
+            at,
+            time,
+            features: Features::default(),
+            pools: pools.collect(),
+            unreleased_pools: status.left_pools,
+            replicas: SharedMap::default(),
+            engines: SharedMap::default(),
+            copies: SharedMap::default(),
+            backup_jobs: jobs.filter_map(|job| Some((job.id.parse().ok()?, job))).collect(),
+            missing: BTreeSet::new(),
+            repaired: Vec::new(),
+            repaired_pools,
+            state_directory: status.state_directory,
+            disks: status.disks,
+            mounts: status.mounts,
+            ublk_exhausted: status.ublk_exhausted,
+            timeline: status.timeline,
+            pools_scanned: status.searched,
+            trust_digest: status.trust_digest,
+            revoked: RevokedKeys::from_bytes(&status.revoked),
+            node_state: Arc::new(node_state),
+        }
+    }
+
+    fn update_replicas(&mut self, changed: Vec<ReplicaStatus>, removed: &[StatusKey]) {
+        let key = |id: &str, replica| Some((VolumeId(id.parse().ok()?), ReplicaId(replica)));
+        let is_repaired = |replica: &ReplicaStatus| !replica.repaired.is_empty();
+        let mut repairs_changed = changed.iter().any(is_repaired);
+        for key in removed.iter().filter_map(|one| key(&one.volume_id, one.replica)) {
+            repairs_changed |= self.replicas.remove(&key).as_deref().is_some_and(is_repaired);
+        }
+        for replica in changed {
+            if let Some(key) = key(&replica.volume_id, replica.replica) {
+                repairs_changed |= self
+                    .replicas
+                    .insert(key, replica)
+                    .as_deref()
+                    .is_some_and(is_repaired);
+            }
+        }
+        if repairs_changed {
+            let repaired = self.replicas.iter().filter(|(_, replica)| is_repaired(replica));
+            self.repaired = repaired.map(|(key, _)| *key).collect();
+            self.repaired.sort_unstable();
+        }
+    }
+
+    fn update_engines(&mut self, changed: Vec<EngineStatus>, removed: &[StatusKey]) {
+        for id in removed.iter().filter_map(|one| one.volume_id.parse().ok()) {
+            self.engines.remove(&VolumeId(id));
+        }
+        for engine in changed {
+            if let Ok(id) = engine.volume_id.parse() {
+                self.engines
+                    .insert(VolumeId(id), engine_counters::validated(engine));
+            }
+        }
+    }
+
+    fn update_snapshots(&mut self, changed: Vec<SnapshotReplicaStatus>, removed: &[StatusKey]) {
+        let key = |id: &str, replica| Some((SnapshotId(id.parse().ok()?), ReplicaId(replica)));
+        let is_missing = |copy: &SnapshotReplicaStatus| copy.state() == SnapshotReplicaState::Missing;
+        let mut missing_changed = changed.iter().any(is_missing);
+        for key in removed
+            .iter()
+            .filter_map(|one| key(&one.snapshot_id, one.replica))
+        {
+            missing_changed |= self.copies.remove(&key).as_deref().is_some_and(is_missing);
+        }
+        for copy in changed {
+            if let Some(key) = key(&copy.snapshot_id, copy.replica) {
+                missing_changed |= self.copies.insert(key, copy).as_deref().is_some_and(is_missing);
+            }
+        }
+        if missing_changed {
+            let missing = self.copies.iter().filter(|(_, copy)| is_missing(copy));
+            self.missing = missing.map(|(key, _)| key.0).collect();
+        }
+    }
+
+    /// The node's report for a pool. Until the pool has been ready once, a report for another revision is
+    /// ignored: it may describe a pool of the same name that was just deleted.
+    pub fn pool(&self, row: &row::Pool) -> Option<&PoolStatus> {
+        let report = self.pools.get(&row.spec.name)?;
+        (row.ready || report.revision == row.revision).then_some(report)
+    }
+}
