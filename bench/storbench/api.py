@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import socket
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,13 @@ Object = dict[str, Any]
 
 
 class ApiError(Failure):
-    """A request failed. `status` is 0 if there was no response."""
+    """A request failed. `status` is 0 if there was no response, and `code` is the problem's code."""
 
     def __init__(self, text: str, status: int = 0) -> None:
         super().__init__(text)
         self.status = status
+        problem = re.search(r"urn:stor:problem:([a-z-]+)", text)
+        self.code = problem[1] if problem else ""
 
 
 class Api(http.client.HTTPConnection):
@@ -47,7 +50,9 @@ class Api(http.client.HTTPConnection):
                 if not may_retry or isinstance(error, TimeoutError):
                     raise ApiError(f"{method} {path}: {error!r}") from None
         if response.status >= 300:
-            raise ApiError(f"{method} {path}: {response.status} {data[:600].decode()}", response.status)
+            raise ApiError(
+                f"{method} {path}: {response.status} {data[:600].decode(errors='replace')}", response.status
+            )
         return data
 
     def get(self, path: str) -> Object:

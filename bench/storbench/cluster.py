@@ -15,6 +15,7 @@ from .options import Build
 CLIENT = "k1"
 CONTROLLERS = ("c1", "c2", "c3")
 STORAGE_NODES = ("s1", "s2", "s3")
+POOL = "sp01"
 START_TIMEOUT = 180
 
 
@@ -47,6 +48,39 @@ class Cluster:
         """Returns the pids of the engines by volume id."""
         files = self.dir.glob("*/engines/*/pid")
         return {path.parent.name: int(path.read_text().split()[0]) for path in files}
+
+    def is_running(self, name: str) -> bool:
+        return self.owns(self.pid(name))
+
+    def owns(self, pid: int) -> bool:
+        try:
+            return os.fsencode(self.dir) in Path(f"/proc/{pid}/cmdline").read_bytes()
+        except OSError:
+            return False
+
+    def stop_daemon(self, name: str, how: int = signal.SIGTERM) -> None:
+        os.kill(self.pid(name), how)
+        process.wait_for(f"{name} to exit", lambda: not self.is_running(name), process.STOP_TIMEOUT, 0.01)
+
+    def start_daemon(self, name: str) -> None:
+        process.run([self.dir / "run" / f"{name}.start"], self.env)
+
+    @contextmanager
+    def frozen(self, name: str) -> Iterator[None]:
+        """Suspends a daemon. Its connections stay open but silent, as when its machine loses power."""
+        pid = self.pid(name)
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    def allow_large_volumes(self) -> None:
+        for node in STORAGE_NODES:
+            self.api.raw("PATCH", f"/pools/{POOL}/nodes/{node}", {"overprovision": 1000})
+
+    def replica_states(self, name: str) -> list[str]:
+        return [replica["state"] for replica in self.volume(name)["replicas"]]
 
     def volume(self, name: str) -> Object:
         return self.api.get(f"/volumes/{name}")
@@ -84,7 +118,7 @@ class Cluster:
         """Kills the processes in the pid files that the quickstart has not stopped."""
         for pid in [*self.engines().values(), *self.daemons().values()]:
             with suppress(OSError):
-                if os.fsencode(self.dir) in Path(f"/proc/{pid}/cmdline").read_bytes():
+                if self.owns(pid):
                     os.kill(pid, signal.SIGKILL)
 
 

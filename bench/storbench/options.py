@@ -4,6 +4,7 @@ import argparse
 import json
 import os
 import re
+import resource
 import shutil
 import signal
 import sys
@@ -48,6 +49,11 @@ def size(text: str) -> int:
     if not match:
         raise argparse.ArgumentTypeError(f"{text!r} is not a size such as 512m, 2g or 1t")
     return int(match[1]) * {"m": MIB, "g": GIB, "t": TIB}[match[2]]
+
+
+def size_text(size: int) -> str:
+    unit, name = (TIB, "TiB") if size >= TIB else (GIB, "GiB") if size >= GIB else (MIB, "MiB")
+    return f"{size / unit:.4g} {name}"
 
 
 def count(text: str) -> int:
@@ -136,6 +142,9 @@ def main(program: str, benchmarks: Mapping[str, Benchmark]) -> None:
     args = parse(program, benchmarks)
     # SIGTERM stops the servers and removes the work directory, as Ctrl-C does.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # A node has open files for each replica, and the leader has a connection for each node.
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     try:
         builds = checked_builds(args)
         for output in (args.json, getattr(args, "plot", None)):

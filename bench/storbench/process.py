@@ -61,6 +61,15 @@ def wait_for(what: str, condition: Callable[[], object], timeout: float, interva
     return time.monotonic() - start
 
 
+def time_until(what: str, condition: Callable[[], object], timeout: float, interval: float) -> float | None:
+    """Like `wait_for`, for a measurement that a slow build may not finish. Returns None in that case."""
+    try:
+        return wait_for(what, condition, timeout, interval)
+    except Timeout as error:
+        note(str(error))
+        return None
+
+
 @contextmanager
 def daemon(
     command: Command, log: Path, env: Mapping[str, str] | None = None, stop: int = signal.SIGTERM
@@ -95,6 +104,10 @@ def cpu_seconds(pids: Iterable[int]) -> float:
         except OSError:
             raise Failure(f"process {pid} exited during the measurement") from None
     return total
+
+
+def reset_peak_memory(pid: int) -> None:
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def resident_mib(pid: int, peak: bool = False) -> float:

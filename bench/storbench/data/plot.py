@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from html import escape
 
-from .table import number
+from ..table import number
 
 COLUMNS = 2
 # In pixels.

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from .fio import Result
+from ..fio import Result
 
 # MiB of an idle process, by the first letter of its name: controller, storage node, client node, engine.
 # 8.5 MiB of an engine are the program, which all engines of a machine share.

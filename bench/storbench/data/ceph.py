@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from . import fio, process
-from .options import GIB, MIB
+from .. import fio, process
+from ..options import GIB, MIB
 
 OSDS = 3
 PACKAGES = {

@@ -7,8 +7,9 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import ceph, process
-from .fio import Target
+from .. import process
+from ..fio import Target
+from . import ceph
 
 
 def sparse_file(path: Path, size: int) -> Path:

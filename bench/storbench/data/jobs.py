@@ -13,11 +13,12 @@ from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 from statistics import median
 
-from . import cluster, fio, limits, options, plot, table
-from .options import Build, Outcome
+from .. import cluster, fio, options, table
+from ..options import Build, Outcome
+from ..process import Failure, note, require, resident_mib
+from ..table import number, ratio
+from . import limits, plot
 from .peers import PEERS
-from .process import Failure, note, require, resident_mib
-from .table import number, ratio
 
 MODES = {"tls": "TLS", "plain": "plain", "encrypted": "encrypted"}
 
