@@ -7,6 +7,8 @@ def number(value: float | None) -> str:
     """Formats with about three significant digits. None is a figure that could not be measured."""
     if value is None:
         return "-"
+    if isinstance(value, int):
+        return f"{value:,}"
     return f"{value:,.{0 if abs(value) >= 100 else 1 if abs(value) >= 10 else 2}f}"
 
 
