@@ -148,6 +148,7 @@ mod list {
         CleanWhileWriting "R7" "a region is declared clean while a write is in flight";
         CleanDivergent "R7" "a divergent region is declared clean";
         LowerWritten "R7" "a dirty bit is cleared although its region was written again";
+        ReleasedBitTrusted "R7" "the bits of a released extent still count as durable";
         NoRepair "R8" "dirty regions are not repaired after an unclean shutdown";
         ReadUnrepaired "R8" "a read of a divergent block does not wait for the repair";
         AnySource "R8" "the repair source is chosen regardless of lost writes";
@@ -160,6 +161,8 @@ mod list {
         AnyHonours "R8" "a replica that lost writes acknowledged to the client is used as the source";
         HoleUnrepaired "R8" "divergent blocks are reported as holes";
         CopyHoldsRepair "R8" "a resync copy keeps the lock that the repair of its block needs";
+        DigestsNotCompared "R8" "a repair skips blocks whose digests differ";
+        LostDigestsTrusted "R9" "a repair trusts the digests of a replica that then lost its write cache";
         CacheNotCompared "R9" "the cache identity is not compared";
         FlushNotRecalled "R9" "flushes in flight continue after a replica lost its write cache";
         DisconnectedAckAccepted "R9" "the acknowledgement of a disconnected replica is accepted";
@@ -167,6 +170,7 @@ mod list {
         CopyNotInvalidated "R9" "a repair in flight counts as done although its target lost its write cache";
         NotSentAgain "R9" "pending requests are not resent after a reconnect";
         MapBeginsEmpty "R10" "an out-of-sync map starts empty";
+        OlderCopyKept "R10" "the first write of a map page leaves the other copy from an older map";
         MapStays "R10" "writes are not recorded in out-of-sync maps";
         MapWithoutDirty "R10" "the dirty map is not merged into the out-of-sync maps after a crash";
         LowerBeforeMaps "R10" "a dirty bit is cleared before the out-of-sync maps are durable";

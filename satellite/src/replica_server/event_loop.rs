@@ -575,7 +575,7 @@ impl Loop<'_> {
     }
 
     pub(super) fn serve_files(&mut self, key: Key, spec: ReplicaSpec, files: Files) -> Result<(), OpenError> {
-        let core = files.load(&spec, now())?;
+        let core = stor_replication::replica::Replica::new(*files.metadata, spec.cache, now());
         let register = |source| OpenError::File {
             operation: "use",
             path: spec.data.clone(),

@@ -4,32 +4,21 @@
 //! machine recovers automatically ([`stor_replication::metadata_format`]): it uses the other copy of the
 //! superblock, and treats a map page as all ones. No data is lost, but the administrator must be informed.
 
-use std::collections::HashMap;
-
-use stor_replication::metadata_format::{BITS, PAGE, PageCopy, PageId, Superblock, decode_copy};
-use stor_replication::range::{BLOCK, REGION};
+use stor_replication::metadata_format::PageId;
+use stor_replication::replica::CorruptPage;
 
 use super::ReplicaSpec;
 
 /// Maximum number of corrupt pages that are logged individually.
 const MAX_LOGGED_PAGES: usize = 8;
 
-/// A metadata page with at least one corrupt copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct CorruptPage {
-    page: PageId,
-    first: bool,
-    second: bool,
-}
-
-/// Checks the pages from which a replica was loaded; each entry holds both copies. Logs the corrupt pages and
-/// returns a one-sentence summary, or an empty string if all pages are intact.
-pub(super) fn report(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> String {
-    let corrupt = find(spec, superblock, pages);
+/// Logs the corrupt pages of a replica and returns a one-sentence summary, or an empty string if there are
+/// none.
+pub(super) fn report(spec: &ReplicaSpec, corrupt: &[CorruptPage]) -> String {
     for one in corrupt.iter().take(MAX_LOGGED_PAGES) {
         tracing::warn!(
-            volume = %spec.volume, replica = %spec.replica, path = %spec.meta.display(), offset = one.offset(),
-            description = one.description(), done = one.recovery(), "a page of the replica's metadata is corrupt"
+            volume = %spec.volume, replica = %spec.replica, path = %spec.meta.display(), offset = offset(one),
+            description = description(one), done = recovery(one), "a page of the replica's metadata is corrupt"
         );
     }
     let Some(first) = corrupt.first() else {
@@ -39,70 +28,51 @@ pub(super) fn report(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMa
         0 => String::new(),
         more => format!("; and {more} more"),
     };
-    let (description, offset, path) = (first.description(), first.offset(), spec.meta.display());
+    let (description, offset, path) = (description(first), offset(first), spec.meta.display());
     format!(
         "corruption in {description} at byte {offset} of {path}: {}{more}",
-        first.recovery()
+        recovery(first)
     )
 }
 
-fn find(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> Vec<CorruptPage> {
-    let count = |unit: u64| superblock.size.div_ceil(unit).div_ceil(BITS);
-    let used = (0_u8..).zip(&superblock.maps).filter(|(_, map)| map.is_some());
-    let out_of_sync =
-        used.flat_map(|(slot, _)| (0..count(BLOCK)).map(move |index| PageId::OutOfSync(slot, index)));
-    let all = [PageId::Superblock]
-        .into_iter()
-        .chain((0..count(REGION)).map(PageId::Dirty))
-        .chain(out_of_sync);
-    let check = |page: PageId| {
-        let bytes = pages.get(&page.offset(false))?;
-        let (first, second) = bytes.split_at_checked(PAGE).unwrap_or((bytes, &[]));
-        let is_bad = |copy: &[u8]| decode_copy(copy, page, spec.volume, spec.replica) == PageCopy::Corrupt;
-        let (first, second) = (is_bad(first), is_bad(second));
-        (first || second).then_some(CorruptPage { page, first, second })
-    };
-    all.filter_map(check).collect()
+fn offset(corrupt: &CorruptPage) -> u64 {
+    corrupt.page.offset(!corrupt.first)
 }
 
-impl CorruptPage {
-    fn offset(&self) -> u64 {
-        self.page.offset(!self.first)
-    }
-
-    fn description(&self) -> String {
-        let copies = match (self.first, self.second) {
-            (true, true) => "both copies",
-            (true, false) => "copy A",
-            (false, _) => "copy B",
-        };
-        match self.page {
-            PageId::Superblock => format!("{copies} of the superblock"),
-            PageId::Dirty(index) => format!("{copies} of page {index} of the dirty map"),
-            PageId::OutOfSync(slot, index) => {
-                format!("{copies} of page {index} of the out-of-sync map (slot {slot})")
-            }
+fn description(corrupt: &CorruptPage) -> String {
+    let copies = match (corrupt.first, corrupt.second) {
+        (true, true) => "both copies",
+        (true, false) => "copy A",
+        (false, _) => "copy B",
+    };
+    match corrupt.page {
+        PageId::Superblock => format!("{copies} of the superblock"),
+        PageId::Dirty(index) => format!("{copies} of page {index} of the dirty map"),
+        PageId::OutOfSync(slot, index) => {
+            format!("{copies} of page {index} of the out-of-sync map (slot {slot})")
         }
     }
+}
 
-    fn recovery(&self) -> &'static str {
-        match self.page {
-            PageId::Superblock => "the other copy is used, and both copies are rewritten at the next change",
-            PageId::Dirty(_) => "all regions that the page covers are resynced with the other replicas",
-            PageId::OutOfSync(..) => {
-                "all blocks that the page covers are resynced to the offline replica when it reconnects"
-            }
+fn recovery(corrupt: &CorruptPage) -> &'static str {
+    match corrupt.page {
+        PageId::Superblock => "the other copy is used, and both copies are rewritten at the next change",
+        PageId::Dirty(_) => "all regions that the page covers are resynced with the other replicas",
+        PageId::OutOfSync(..) => {
+            "all blocks that the page covers are resynced to the offline replica when it reconnects"
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeSet, HashMap};
+    use std::convert::Infallible;
     use std::path::PathBuf;
 
     use stor_replication::ids::{CacheId, ConfigSeq, Lineage, ReplicaId, VolumeId};
-    use stor_replication::metadata_format::encode_page;
+    use stor_replication::metadata_format::{PAGE, Superblock, encode_page};
+    use stor_replication::replica::Metadata;
     use uuid::Uuid;
 
     use super::*;
@@ -140,7 +110,9 @@ mod tests {
             })
             .collect();
         damage(&mut pages);
-        report(&spec, &superblock, &pages)
+        let mut read = |offset, _| Ok::<_, Infallible>(pages.get(&offset).cloned().unwrap_or_default());
+        let metadata = Metadata::load(spec.volume, spec.replica, &mut read).unwrap();
+        report(&spec, metadata.corrupt_pages())
     }
 
     #[test]

@@ -3,7 +3,6 @@
 //! A replica exists once its metadata file has its final name. Both files are created under temporary names,
 //! flushed, and renamed, the data file first. A crash in between leaves files that the next attempt replaces.
 
-use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
@@ -12,13 +11,11 @@ use std::path::{Path, PathBuf};
 use stor_device::file::{self, DataFile, OpenData, OpenDataError};
 use stor_replication::metadata_format::{FormatError, PAGE, PageId, SLOTS, Superblock, encode_page};
 use stor_replication::range::{MAX_VOLUME, REGION};
-use stor_replication::replica::{LoadError, Replica};
-use stor_replication::time::Time;
+use stor_replication::replica::{LoadError, Metadata};
 use thiserror::Error;
 
 use super::{ReplicaSpec, metadata_damage, pre_resync_clone, thin};
 use crate::failpoint;
-use crate::payload::Data;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files::{pre_sync_path, unfinished};
 use crate::pool::lvm::ThinError;
@@ -93,43 +90,18 @@ impl OpenError {
     }
 }
 
-/// The opened files of a replica, with all of its metadata in memory.
+/// The opened files of a replica, with its decoded metadata.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) data: OwnedFd,
     pub(super) meta: OwnedFd,
-    data_size: u64,
     /// Block devices only: the discard granularity in bytes.
     pub(super) chunk: Option<u64>,
     /// Whether a complete or partial pre-resync clone exists.
     pub(super) pre_sync: bool,
     /// A description of the recovered metadata corruption; empty if there was none.
     pub(super) repair: String,
-    /// The metadata pages that the state machine will read, indexed by offset.
-    pages: HashMap<u64, Vec<u8>>,
-}
-
-impl Files {
-    /// Builds the state machine from the pages in memory, without disk I/O.
-    pub(super) fn load(&self, spec: &ReplicaSpec, now: Time) -> Result<Replica<Data>, OpenError> {
-        let mut read = |offset: u64, _: usize| {
-            self.pages
-                .get(&offset)
-                .cloned()
-                .ok_or(io::ErrorKind::NotFound.into())
-        };
-        let core = Replica::load(spec.volume, spec.replica, spec.cache, now, &mut read)
-            .map_err(bad_metadata(spec))?;
-        let expected = core.superblock().size;
-        if self.data_size < expected {
-            return Err(OpenError::Short {
-                path: spec.data.clone(),
-                found: self.data_size,
-                expected,
-            });
-        }
-        Ok(core)
-    }
+    pub(super) metadata: Box<Metadata>,
 }
 
 /// Creates the files if they do not exist and the spec requests it. `progress` tracks a restore from a
@@ -229,26 +201,29 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
     let meta = open_existing(&spec.meta)?;
     lock_exclusive(&meta.fd, &spec.meta)?;
     let mut reader = File::open(&spec.meta).map_err(at("open", &spec.meta))?;
-    let mut pages = HashMap::new();
     let mut read = |offset: u64, len: usize| -> io::Result<Vec<u8>> {
         reader.seek(SeekFrom::Start(offset))?;
         let mut bytes = Vec::with_capacity(len);
         (&mut reader).take(len as u64).read_to_end(&mut bytes)?;
-        pages.insert(offset, bytes.clone());
         Ok(bytes)
     };
-    // Load once here to learn which pages are needed. The data thread loads again from the cached pages.
-    let probe = Replica::<()>::load(spec.volume, spec.replica, spec.cache, Time::default(), &mut read);
-    let probe = probe.map_err(bad_metadata(spec))?;
-    let repair = metadata_damage::report(spec, probe.superblock(), &pages);
+    let metadata = Metadata::load(spec.volume, spec.replica, &mut read).map_err(bad_metadata(spec))?;
+    let expected = metadata.superblock().size;
+    if data.size < expected {
+        return Err(OpenError::Short {
+            path: spec.data.clone(),
+            found: data.size,
+            expected,
+        });
+    }
+    let repair = metadata_damage::report(spec, metadata.corrupt_pages());
     Ok(Files {
         repair,
         data: data.fd,
         meta: meta.fd,
-        data_size: data.size,
         chunk: data.discards,
         pre_sync: pre_resync_clone::exists(&spec.data),
-        pages,
+        metadata: Box::new(metadata),
     })
 }
 

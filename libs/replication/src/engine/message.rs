@@ -22,6 +22,8 @@ pub(super) enum Purpose {
     Io(IoId),
     /// A read or write of the copy job with this ID.
     Copy(u64),
+    /// Requests digests for the repair job with this ID.
+    Compare(u64),
     /// Reads a page of the replica's dirty map, starting at this word.
     DirtyMap(u64),
     /// A step in the resync of this replica.
@@ -221,6 +223,8 @@ impl<P: Payload> Engine<P> {
             Status::Invalid | Status::MediaError if let Purpose::Digest(number) = sent.purpose => {
                 self.on_digest_rejected(now, number, out);
             }
+            // The repair job copies instead.
+            Status::Invalid | Status::MediaError if matches!(sent.purpose, Purpose::Compare(_)) => {}
             // A media error is expected only for reads. For any other request it is handled below as a disk
             // failure.
             Status::MediaError if matches!(sent.kind, Kind::Read | Kind::Extents) => {
@@ -291,6 +295,7 @@ impl<P: Payload> Engine<P> {
             Purpose::View(config) => self.view_stored(now, replica, config, out),
             Purpose::Io(io) => self.on_io_response(now, replica, io, body, out),
             Purpose::Copy(copy) => self.on_copy_response(now, replica, copy, body, out),
+            Purpose::Compare(copy) => self.on_compare_response(replica, copy, body.bytes()),
             Purpose::DirtyMap(from) => self.on_dirty_map_page(now, replica, from, body.bytes(), out),
             Purpose::Resync(_) => self.on_resync_response(now, replica, sent, Status::Ok, body.bytes(), out),
             Purpose::MaySnapshot(_) | Purpose::Snapshot(_) => {

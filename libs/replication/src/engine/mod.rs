@@ -51,6 +51,7 @@ use io::unaligned::Splits;
 use membership::rollback_detection::Milestones;
 use peer::Peer;
 use resync::copy::CopyJob;
+use resync::repair_compare::RepairComparisons;
 use scrub::Scrubs;
 use snapshot::Snapshots;
 
@@ -155,6 +156,7 @@ pub struct Engine<P> {
     repair_at: Time,
     priority_blocks: BTreeSet<u64>,
     copies: BTreeMap<u64, CopyJob>,
+    comparisons: RepairComparisons,
     next_op: u64,
     next_link: u64,
     next_copy: u64,
@@ -204,6 +206,7 @@ impl<P: Payload> Engine<P> {
             repair_at: now,
             priority_blocks: BTreeSet::new(),
             copies: BTreeMap::new(),
+            comparisons: RepairComparisons::default(),
             next_op: 1,
             next_link: 1,
             next_copy: 1,

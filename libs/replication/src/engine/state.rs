@@ -69,7 +69,7 @@ pub struct Counters {
     pub flushes: u64,
     /// Bytes copied by resyncs.
     pub resynced_bytes: u64,
-    /// Bytes copied by repairs: after an unclean shutdown, after a read error, or by a scrub.
+    /// Bytes compared or copied by repairs: after an unclean shutdown, after a read error, or by a scrub.
     pub repaired_bytes: u64,
     /// Number of snapshots created.
     pub snapshots: u64,

@@ -1,5 +1,7 @@
 //! Request handling of a replica: reads, writes, flushes and map requests.
 
+use std::collections::BTreeSet;
+
 use super::{Command, DiskAction, DiskError, InFlight, Parked, Replica, reply};
 use crate::bitmap::Bitmap;
 use crate::body::Body;
@@ -65,7 +67,7 @@ impl<P: Clone> Replica<P> {
             Kind::Write | Kind::Zero => {
                 let is_resync = self.session.as_ref().is_some_and(|session| !session.member);
                 let skip_dirty_bit = mutation!(WriteBeforeBit) || (mutation!(CopyWithoutBit) && is_resync);
-                if skip_dirty_bit || self.maps.note_write(header.range()) {
+                if skip_dirty_bit || self.maps.note_write(now, header.range(), is_resync) {
                     self.write(now, conn, header, body, out);
                 } else {
                     self.parked.push_back(Parked {
@@ -311,19 +313,19 @@ impl<P: Clone> Replica<P> {
     fn clean(&mut self, now: Time, conn: ConnId, header: &Header, regions: &[u8], out: &mut Vec<Command<P>>) {
         let mut from = Reader(regions);
         let listed: Vec<u64> = if regions.is_empty() {
+            self.maps.release_held(now);
             self.maps.dirty().iter().collect()
         } else {
             std::iter::from_fn(|| from.u32()).map(u64::from).collect()
         };
-        for region in listed {
-            let touches = |header: &Header| {
-                matches!(header.kind, Kind::Write | Kind::Zero) && header.range().regions().contains(&region)
-            };
-            let busy = self.disk.values().any(|op| touches(&op.header))
-                || self.parked.iter().any(|parked| touches(&parked.header));
-            if !busy {
-                self.maps.note_clean(now, region);
-            }
+        let in_flight = self.disk.values().map(|op| &op.header);
+        let busy: BTreeSet<u64> = in_flight
+            .chain(self.parked.iter().map(|parked| &parked.header))
+            .filter(|header| matches!(header.kind, Kind::Write | Kind::Zero))
+            .flat_map(|header| header.range().regions())
+            .collect();
+        for region in listed.into_iter().filter(|region| !busy.contains(region)) {
+            self.maps.note_clean(now, region);
         }
         self.reply_ok(now, conn, header, Body::None, out);
     }

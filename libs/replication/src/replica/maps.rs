@@ -3,22 +3,28 @@
 //! Pages are stored in batches, one batch at a time. Changes that occur while a batch is in flight go into
 //! the next one (group commit). Bits are set immediately and cleared lazily. A dirty bit is cleared on disk
 //! only after the out-of-sync maps that cover its region are durable (R10).
+//!
+//! The cost of an out-of-sync map follows its contents. A new map writes only the pages that have set bits, and
+//! a dropped map is erased in the background. If a crash prevents that, a later map in the same slot can gain
+//! the old bits when it is loaded. The resync then copies more than necessary, which is safe.
+
+mod held;
+mod load;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use thiserror::Error;
-
 use super::StoredPage;
-use crate::bitmap::Bitmap;
+use crate::bitmap::{Bitmap, split};
 use crate::ids::{ConfigSeq, ReplicaId, VolumeId};
-use crate::metadata_format::{
-    BITS, BODY, FormatError, PAGE, PageCopy, PageId, Superblock, WORDS, decode_copy, decode_superblock,
-    encode_page, newest,
-};
+use crate::metadata_format::{BITS, BODY, PageId, Superblock, WORDS, encode_page};
 use crate::range::{BLOCK, ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::payloads::Roster;
+use held::HeldExtents;
+
+pub use held::HoldPolicy;
+pub use load::{CorruptPage, LoadError, Metadata};
 
 /// Delay before clean regions are cleared on disk, so that they are batched. One page write per second is
 /// negligible, whereas one per flush would add a third to the cost of a flush.
@@ -30,22 +36,23 @@ const PAGE_WORDS: usize = BODY / 8;
 /// Delay after a failed batch, so that a full pool is not retried in a tight loop.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The reason why a replica cannot be opened.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-pub enum LoadError<E> {
-    /// The metadata file cannot be read.
-    #[error("cannot read the replica metadata: {0}")]
-    Read(E),
-    /// The contents of the metadata file are unusable.
-    #[error(transparent)]
-    Format(#[from] FormatError),
-}
+/// Maximum number of pages of dropped maps that one batch erases. A write may have to wait for that batch.
+const MAX_ERASED_PAGES: usize = 16;
 
 #[derive(Debug)]
 struct OutOfSyncMap {
     blocks: Bitmap,
     /// Indices of the pages that differ from their version on disk.
     touched: BTreeSet<u64>,
+    /// Indices of the pages that have set bits on disk.
+    occupied: BTreeSet<u64>,
+}
+
+impl OutOfSyncMap {
+    fn add(&mut self, blocks: &Bitmap) {
+        self.blocks.or(blocks);
+        self.touched.extend(blocks.units(BITS));
+    }
 }
 
 #[derive(Debug)]
@@ -55,25 +62,30 @@ struct Batch {
     /// The dirty map pages in this batch, as first word index and contents. Their bits are durable once the
     /// batch is.
     dirty: Vec<(u64, Vec<u8>)>,
+    /// The pages that had no known sequence number, and are therefore written to both copies.
+    first_writes: Vec<PageId>,
 }
 
 /// The in-memory maps of a replica and the state of their write-back.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Maps {
     dirty: Bitmap,
-    /// Dirty bits that are known to be on disk.
+    held: HeldExtents,
+    /// Bits of dirty regions and held extents that are known to be on disk.
     durable: Bitmap,
     /// Regions that the engine has declared clean but whose bits are not cleared yet.
-    clean: BTreeSet<u64>,
+    clean: Bitmap,
     clear_at: Option<Time>,
     /// Regions whose out-of-sync pages are in the batch in flight. The next batch clears them if they are
     /// still clean.
-    clearing: Option<BTreeSet<u64>>,
+    clearing: Option<Bitmap>,
     /// The earliest start of the next batch after a failed one.
     retry_at: Option<Time>,
     out_of_sync: Vec<Option<OutOfSyncMap>>,
     /// Pages to be stored with the next batch.
     pending_pages: BTreeSet<PageId>,
+    /// Pages of dropped maps that still have set bits on disk.
+    leftovers: BTreeSet<PageId>,
     seqs: BTreeMap<PageId, u64>,
     generation: u64,
     stored: u64,
@@ -85,84 +97,23 @@ pub(super) struct Maps {
 }
 
 impl Maps {
-    /// Reads the superblock and the maps.
-    pub(super) fn load<E>(
-        volume: VolumeId,
-        id: ReplicaId,
-        read: &mut dyn FnMut(u64, usize) -> Result<Vec<u8>, E>,
-    ) -> Result<(Superblock, Self), LoadError<E>> {
-        let mut copies = |page: PageId| -> Result<(Vec<u8>, Vec<u8>), LoadError<E>> {
-            let mut both = read(page.offset(false), 2 * PAGE).map_err(LoadError::Read)?;
-            both.resize(2 * PAGE, 0);
-            let second = both.split_off(PAGE);
-            Ok((both, second))
-        };
-        let (a, b) = copies(PageId::Superblock)?;
-        let (seq, superblock) = decode_superblock(&a, &b, volume, id)?;
-        let mut seqs = BTreeMap::from([(PageId::Superblock, seq)]);
-        let mut map = |bits: u64, page: &dyn Fn(u64) -> PageId| -> Result<Bitmap, LoadError<E>> {
-            let mut bitmap = Bitmap::new(bits);
-            for index in 0..bits.div_ceil(BITS) {
-                let id_of_page = page(index);
-                let (a, b) = copies(id_of_page)?;
-                let a = decode_copy(&a, id_of_page, volume, id);
-                let b = decode_copy(&b, id_of_page, volume, id);
-                //= docs/dev/replication.md#R11
-                // If either copy is corrupt, set all bits of the page. The valid copy may be the older one,
-                // because the corruption may have happened after the write.
-                if (a == PageCopy::Corrupt || b == PageCopy::Corrupt) && !mutation!(DamagedIsClean) {
-                    bitmap.set_range(index * BITS..((index + 1) * BITS).min(bits));
-                }
-                match newest(a, b) {
-                    PageCopy::Valid { seq, body } => {
-                        seqs.insert(id_of_page, seq);
-                        bitmap.or_bytes(index * WORDS, body);
-                    }
-                    PageCopy::Blank | PageCopy::Corrupt => {}
-                    PageCopy::Newer(version) => return Err(FormatError::Newer(version).into()),
-                }
-            }
-            Ok(bitmap)
-        };
-        let dirty = map(superblock.size.div_ceil(REGION), &PageId::Dirty)?;
-        let blocks = superblock.size.div_ceil(BLOCK);
-        let mut out_of_sync = Vec::new();
-        for (slot, used) in superblock.maps.iter().enumerate() {
-            let slot = u8::try_from(slot).unwrap_or(u8::MAX);
-            // Also read unused slots, for the sequence numbers of their pages. A new map in the slot must
-            // continue from them, or leftover pages of the old map would appear newer.
-            let mut bits = map(blocks, &|index| PageId::OutOfSync(slot, index))?;
-            if used.is_none() {
-                out_of_sync.push(None);
-                continue;
-            }
-            //= docs/dev/replication.md#R10
-            if !mutation!(MapWithoutDirty) {
-                bits.or(&dirty.regions_to_blocks(blocks));
-            }
-            let touched = (0..blocks.div_ceil(BITS)).collect();
-            out_of_sync.push(Some(OutOfSyncMap {
-                blocks: bits,
-                touched,
-            }));
-        }
-        let maps = Self {
+    fn new(dirty: Bitmap, out_of_sync: Vec<Option<OutOfSyncMap>>, seqs: BTreeMap<PageId, u64>) -> Self {
+        Self {
             durable: dirty.clone(),
+            clean: Bitmap::new(dirty.len()),
             dirty,
-            clean: BTreeSet::new(),
-            clear_at: None,
-            clearing: None,
-            retry_at: None,
             out_of_sync,
-            pending_pages: BTreeSet::new(),
             seqs,
-            generation: 0,
-            stored: 0,
-            batch: None,
-            second_copy_due: false,
-            suspended: false,
-        };
-        Ok((superblock, maps))
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn set_hold_policy(&mut self, policy: HoldPolicy) {
+        self.held.policy = policy;
+    }
+
+    pub(super) fn held_count(&self) -> u64 {
+        self.held.regions().count()
     }
 
     pub(super) fn dirty_count(&self) -> u64 {
@@ -176,9 +127,8 @@ impl Maps {
     pub(super) fn deadline(&self) -> Option<Time> {
         let retry = self.retry_at.filter(|_| !self.pending_pages.is_empty());
         // No batch starts before the retry time. An earlier deadline would cause a busy loop.
-        let clear = self
-            .clear_at
-            .max(self.retry_at.filter(|_| self.clear_at.is_some()));
+        let clear = [self.clear_at, self.held.deadline()].into_iter().flatten().min();
+        let clear = clear.max(self.retry_at.filter(|_| clear.is_some()));
         [retry, clear]
             .into_iter()
             .flatten()
@@ -207,8 +157,10 @@ impl Maps {
 
     /// Records an upcoming write to `range`. Returns whether its dirty bits are durable, so that it may be
     /// submitted to the disk. Otherwise the next batch makes them durable.
+    ///
+    /// A resync target holds no extents, because an interrupted resync would copy them again.
     //= docs/dev/replication.md#R7
-    pub(super) fn note_write(&mut self, range: ByteRange) -> bool {
+    pub(super) fn note_write(&mut self, now: Time, range: ByteRange, is_resync: bool) -> bool {
         //= docs/dev/replication.md#R10
         for map in self
             .out_of_sync
@@ -224,14 +176,20 @@ impl Maps {
         }
         for region in range.regions() {
             if !mutation!(LowerWritten) {
-                self.clean.remove(&region);
+                self.clean.clear(region);
             }
             // The batch in flight does not contain the out-of-sync bits of this write, so the region must
             // stay dirty.
             if let Some(clearing) = &mut self.clearing {
-                clearing.remove(&region);
+                clearing.clear(region);
             }
-            self.dirty.set(region);
+            self.held.note_write(now, region);
+            if self.dirty.set(region) && !is_resync {
+                let held = self.held.note_dirty(now, region, &self.dirty);
+                for (page, _) in held.into_iter().flat_map(|regions| split(regions, BITS)) {
+                    self.touch(PageId::Dirty(page));
+                }
+            }
             if !self.durable.get(region) {
                 self.touch(PageId::Dirty(region / BITS));
             }
@@ -246,9 +204,14 @@ impl Maps {
     /// Records that a region is consistent and durable on all in-sync replicas. A later batch clears its bit.
     pub(super) fn note_clean(&mut self, now: Time, region: u64) {
         if self.dirty.get(region) {
-            self.clean.insert(region);
+            self.clean.set(region);
             self.clear_at.get_or_insert(now + CLEAR_DELAY);
         }
+    }
+
+    /// Releases all held extents together with the clean regions, because the engine is shutting down.
+    pub(super) fn release_held(&mut self, now: Time) {
+        self.held.expire(now + CLEAR_DELAY);
     }
 
     /// Creates and drops out-of-sync maps to match `roster`. Call this before the superblock's in-sync set is
@@ -306,13 +269,21 @@ impl Maps {
         *entry = Some((replica, since));
         let map = slot_map.get_or_insert_with(|| OutOfSyncMap {
             blocks: Bitmap::new(total),
-            // The slot's pages may contain an older map, so all of them are rewritten.
-            touched: (0..total.div_ceil(BITS)).collect(),
+            // Always write the first page, so that a pool without space for a map is noticed at once.
+            touched: BTreeSet::from([0]),
+            occupied: BTreeSet::new(),
         });
-        map.blocks.or(blocks);
-        map.touched.extend(blocks.iter().map(|block| block / BITS));
-        let pages: Vec<u64> = map.touched.iter().copied().collect();
+        map.add(blocks);
+        // The map overwrites the pages of its slot that are not erased yet.
         let slot = u8::try_from(slot).unwrap_or(u8::MAX);
+        self.leftovers.retain(|page| match page {
+            PageId::OutOfSync(of, index) if *of == slot => {
+                map.touched.insert(*index);
+                false
+            }
+            _ => true,
+        });
+        let pages: Vec<u64> = map.touched.iter().copied().collect();
         for page in pages {
             self.touch(PageId::OutOfSync(slot, page));
         }
@@ -320,11 +291,15 @@ impl Maps {
     }
 
     pub(super) fn drop_slot(&mut self, superblock: &mut Superblock, slot: usize) {
-        if let (Some(entry), Some(map)) = (superblock.maps.get_mut(slot), self.out_of_sync.get_mut(slot))
-            && (entry.take().is_some() | map.take().is_some())
-        {
+        let entry = superblock.maps.get_mut(slot).and_then(Option::take);
+        let map = self.out_of_sync.get_mut(slot).and_then(Option::take);
+        if entry.is_some() || map.is_some() {
             self.touch_superblock();
         }
+        let slot = u8::try_from(slot).unwrap_or(u8::MAX);
+        let occupied = map.into_iter().flat_map(|map| map.occupied);
+        self.leftovers
+            .extend(occupied.map(|index| PageId::OutOfSync(slot, index)));
     }
 
     /// Drops the out-of-sync maps that have pages waiting to be stored. Returns whether there were any.
@@ -347,6 +322,7 @@ impl Maps {
         let regions = superblock.size.div_ceil(REGION);
         self.dirty.grow(regions, false);
         self.durable.grow(regions, false);
+        self.clean.grow(regions, false);
         let blocks = Self::blocks(superblock);
         let mut pages = Vec::new();
         for (slot, map) in self.out_of_sync.iter_mut().enumerate() {
@@ -395,9 +371,10 @@ impl Maps {
             return;
         };
         let end = first.saturating_add(count).min(map.blocks.len());
-        for block in first..end {
-            if map.blocks.clear(block) {
-                map.touched.insert(block / BITS);
+        for (page, blocks) in split(first..end, BITS) {
+            if map.blocks.any(blocks.clone()) {
+                map.blocks.clear_range(blocks);
+                map.touched.insert(page);
             }
         }
     }
@@ -423,47 +400,88 @@ impl Maps {
         }
         self.retry_at = None;
         let mut pages = std::mem::take(&mut self.pending_pages);
-        if pages.is_empty() && self.clear_at.is_some_and(|at| at <= now) {
-            pages = self.clear_clean_regions();
+        // Clear bits together with those that are being set, because a busy writer always has some waiting.
+        // Any other page may belong to a new out-of-sync map, which must be durable first (R10).
+        let only_dirty_pages = pages.iter().all(|page| matches!(page, PageId::Dirty(_)));
+        if only_dirty_pages && self.clear_at.is_some_and(|at| at <= now) {
+            pages.extend(self.clear_clean_regions());
+        }
+        self.release_idle_extents(now, &mut pages);
+        // Without pending pages, both copies of the superblock record that these maps were dropped.
+        let erases = pages.is_empty() && !superblock.failed;
+        if erases {
+            pages.extend(std::iter::from_fn(|| self.leftovers.pop_first()).take(MAX_ERASED_PAGES));
         }
         if pages.is_empty() {
             return None;
         }
         let mut batch = Batch {
             generation: self.generation,
-            pages: pages.clone(),
+            // Erasing is optional, so it is not repeated after a failure.
+            pages: if erases { BTreeSet::new() } else { pages.clone() },
             dirty: Vec::new(),
+            first_writes: Vec::new(),
         };
         let mut stored = Vec::new();
         for page in pages {
-            let seq = self.seqs.get(&page).map_or(0, |seq| seq + 1);
             let body = match page {
                 PageId::Superblock => superblock.encode(),
                 PageId::Dirty(index) => {
-                    let words = self.dirty.bytes(index * WORDS, PAGE_WORDS);
+                    let mut words = self.dirty.bytes(index * WORDS, PAGE_WORDS);
+                    let held = self.held.regions().bytes(index * WORDS, PAGE_WORDS);
+                    words.iter_mut().zip(held).for_each(|(byte, held)| *byte |= held);
                     batch.dirty.push((index * WORDS, words.clone()));
                     words
                 }
-                PageId::OutOfSync(slot, index) => {
-                    let map = self
-                        .out_of_sync
-                        .get_mut(usize::from(slot))
-                        .and_then(Option::as_mut);
-                    let Some(map) = map else { continue };
-                    map.touched.remove(&index);
-                    map.blocks.bytes(index * WORDS, PAGE_WORDS)
-                }
+                PageId::OutOfSync(slot, index) => match self.take_out_of_sync_page(slot, index) {
+                    Some(body) => body,
+                    None if erases => Vec::new(),
+                    None => continue,
+                },
             };
-            self.seqs.insert(page, seq);
-            let offset = page.offset(seq % 2 == 1);
-            stored.push(StoredPage {
+            let seqs = match self.seqs.get(&page) {
+                Some(seq) => seq + 1..=seq + 1,
+                // The page was not read, and a copy from an older map may have any sequence number.
+                None if matches!(page, PageId::OutOfSync(..)) && !mutation!(OlderCopyKept) => {
+                    batch.first_writes.push(page);
+                    0..=1
+                }
+                None => 0..=0,
+            };
+            self.seqs.insert(page, *seqs.end());
+            stored.extend(seqs.map(|seq| StoredPage {
                 id: page,
-                offset,
+                offset: page.offset(seq % 2 == 1),
                 page: encode_page(page, volume, id, seq, &body),
-            });
+            }));
         }
         self.batch = Some(batch);
         Some(stored)
+    }
+
+    /// Returns the body of a page that is about to be stored, or `None` if its slot is unused.
+    fn take_out_of_sync_page(&mut self, slot: u8, index: u64) -> Option<Vec<u8>> {
+        let map = self.out_of_sync.get_mut(usize::from(slot))?.as_mut()?;
+        map.touched.remove(&index);
+        if map.blocks.any(index * BITS..(index + 1) * BITS) {
+            map.occupied.insert(index);
+        } else {
+            map.occupied.remove(&index);
+        }
+        Some(map.blocks.bytes(index * WORDS, PAGE_WORDS))
+    }
+
+    /// Releases the idle extents, and adds the pages that change to `pages`. Dirty regions keep their bits.
+    //= docs/dev/replication.md#R7
+    fn release_idle_extents(&mut self, now: Time, pages: &mut BTreeSet<PageId>) {
+        for region in self.held.release_idle(now).into_iter().flatten() {
+            if !self.dirty.get(region) {
+                if !mutation!(ReleasedBitTrusted) {
+                    self.durable.clear(region);
+                }
+                pages.insert(PageId::Dirty(region / BITS));
+            }
+        }
     }
 
     /// Returns the pages to write for clearing dirty bits: first the out-of-sync pages, and once those are
@@ -473,7 +491,7 @@ impl Maps {
         // If all regions of the previous round were written again, start a new round with the other clean
         // regions.
         let previous_round = self.clearing.take();
-        let previous_round = previous_round.filter(|ready| !ready.is_disjoint(&self.clean));
+        let previous_round = previous_round.filter(|ready| !ready.is_clear());
         let ready = if let Some(ready) = previous_round {
             ready
         } else {
@@ -490,14 +508,13 @@ impl Maps {
             self.clean.clone()
         };
         let mut pages = BTreeSet::new();
-        for region in ready {
-            if self.clean.remove(&region) {
-                self.dirty.clear(region);
+        for region in ready.iter() {
+            if self.clean.clear(region) && self.dirty.clear(region) && !self.held.regions().get(region) {
                 self.durable.clear(region);
                 pages.insert(PageId::Dirty(region / BITS));
             }
         }
-        if self.clean.is_empty() {
+        if self.clean.is_clear() {
             self.clear_at = None;
         }
         pages
@@ -530,6 +547,9 @@ impl Maps {
             }
         } else {
             self.pending_pages.extend(batch.pages);
+            for page in &batch.first_writes {
+                self.seqs.remove(page);
+            }
             self.clearing = None;
             self.retry_at = Some(now + STORE_RETRY_DELAY);
         }

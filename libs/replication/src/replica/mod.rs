@@ -34,8 +34,8 @@ use crate::range::ByteRange;
 use crate::time::{LEASE, Time};
 use crate::wire::{Header, Kind, Status};
 
-pub use maps::LoadError;
 use maps::Maps;
+pub use maps::{CorruptPage, HoldPolicy, LoadError, Metadata};
 
 /// Maximum number of requests in flight per connection. An engine stays far below this, so exceeding it is a
 /// bug in the peer and closes the connection.
@@ -317,8 +317,7 @@ pub struct Replica<P> {
 }
 
 impl<P: Clone> Replica<P> {
-    /// Opens a replica from its metadata file. `read` returns the bytes at an offset, and zeroes beyond the
-    /// end of the file.
+    /// Opens a replica from its metadata file. See [`Metadata::load`].
     pub fn load<E>(
         volume: VolumeId,
         id: ReplicaId,
@@ -326,7 +325,18 @@ impl<P: Clone> Replica<P> {
         now: Time,
         read: &mut dyn FnMut(u64, usize) -> Result<Vec<u8>, E>,
     ) -> Result<Self, LoadError<E>> {
-        let (mut superblock, maps) = Maps::load(volume, id, read)?;
+        Ok(Self::new(Metadata::load(volume, id, read)?, cache, now))
+    }
+
+    /// Opens a replica from its loaded metadata. The time that this takes does not depend on its size.
+    pub fn new(metadata: Metadata, cache: CacheId, now: Time) -> Self {
+        let Metadata {
+            volume,
+            id,
+            mut superblock,
+            maps,
+            ..
+        } = metadata;
         if std::mem::take(&mut superblock.failed) {
             // The disk had failed (R15), so unflushed writes may be lost. A new cache identity signals this
             // to the engine (R9).
@@ -355,7 +365,7 @@ impl<P: Clone> Replica<P> {
             fence if mutation!(LeaseForgotten) => (fence, now),
             _ => (holder, now + LEASE),
         };
-        Ok(Self {
+        Self {
             volume,
             id,
             cache,
@@ -371,7 +381,18 @@ impl<P: Clone> Replica<P> {
             lease,
             growing: None,
             full: false,
-        })
+        }
+    }
+
+    /// Replaces the default policy for held extents, before the first write. Tests scale it down for their
+    /// small volumes.
+    pub fn set_hold_policy(&mut self, policy: HoldPolicy) {
+        self.maps.set_hold_policy(policy);
+    }
+
+    /// Returns the number of regions in held extents (R7).
+    pub fn held_regions(&self) -> u64 {
+        self.maps.held_count()
     }
 
     /// Returns the superblock, for status reports and checks.

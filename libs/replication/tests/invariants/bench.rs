@@ -80,8 +80,12 @@ pub(crate) type ReplicaCommands = Vec<replica::Command<Data>>;
 
 impl Bench {
     pub(crate) fn new() -> Self {
+        Self::with_size(SIZE)
+    }
+
+    pub(crate) fn with_size(size: u64) -> Self {
         let mut meta = BTreeMap::new();
-        let superblock = Superblock::fresh(SIZE, LINEAGE, cache(1), Some(A));
+        let superblock = Superblock::fresh(size, LINEAGE, cache(1), Some(A));
         let page = encode_page(PageId::Superblock, VOLUME, A, 0, &superblock.encode());
         meta.insert(PageId::Superblock.offset(false), page.to_vec());
         Self::load(meta, cache(1), at(0))

@@ -273,7 +273,7 @@ impl World {
             .filter(|node| {
                 node.satellite
                     .as_ref()
-                    .is_some_and(|s| s.replica.dirty_regions() > 0)
+                    .is_some_and(|s| s.replica.dirty_regions() + s.replica.held_regions() > 0)
             })
             .filter_map(|node| node.store.as_ref().map(|(id, _)| *id))
             // Ignore a removed replica, which is about to be deleted.

@@ -33,7 +33,7 @@ impl World {
             )
         });
         let local = self.nodes[node].store.as_ref().map(|(id, _)| *id);
-        let engine = Engine::new(
+        let mut engine = Engine::new(
             clock,
             Start {
                 row,
@@ -41,6 +41,9 @@ impl World {
                 local,
             },
         );
+        if self.acts_large {
+            engine.compare_repairs_above(0);
+        }
         let client = client.unwrap_or_else(|| self.new_client(node));
         self.engines.insert(
             id,

@@ -22,6 +22,14 @@ pub(crate) fn fresh_disk(id: ReplicaId, cache: CacheId, in_sync: bool) -> Disk {
     disk
 }
 
+/// A policy under which the small volume holds extents, releases them and exhausts the budget.
+const SMALL_EXTENTS: replica::HoldPolicy = replica::HoldPolicy {
+    extent_regions: 2,
+    min_dirty_regions: 1,
+    max_extents: 3,
+    idle_time: std::time::Duration::from_secs(2),
+};
+
 impl World {
     pub(crate) fn start_satellite(&mut self, node: usize) {
         let clock = self.nodes[node].clock(self.now);
@@ -34,7 +42,10 @@ impl World {
         let Some((id, disk)) = &host.store else { return };
         let mut read = |offset, len| Ok::<_, Infallible>(disk.read_meta(offset, len));
         match Replica::load(VOLUME, *id, cache, clock, &mut read) {
-            Ok(replica) => {
+            Ok(mut replica) => {
+                if self.acts_large {
+                    replica.set_hold_policy(SMALL_EXTENTS);
+                }
                 let promised = replica.superblock().fence;
                 host.satellite = Some(Satellite {
                     process,

@@ -279,6 +279,8 @@ pub(crate) struct World {
     /// Requests that declare a replica authoritative and are not stored yet, with the oracle time of their
     /// arrival.
     pub(crate) authoritative_requests: BTreeMap<(ConnId, OpId), u64>,
+    /// In this seed, the volume behaves like a large one: replicas hold extents, and repairs compare first.
+    pub(crate) acts_large: bool,
     /// In this seed, one machine stays offline after the faults have ended, if enough other replicas remain.
     pub(crate) loses_machine: bool,
     /// The permanently offline machine. `lost_machine_at` is the time at which it went offline.
@@ -331,6 +333,7 @@ impl World {
         if removal_rng.chance(25) && !legacy {
             world.removals = Some((removal_rng.log_uniform(100 * MS, 20 * SECOND), removal_rng));
         }
+        world.acts_large = seed % 7 < 3 && !legacy;
         world.loses_machine = seed % 5 == 3 && !legacy;
         world.rollbacks = Rollbacks::new(seed, !legacy);
         world.scrubs = Scrubs::new(seed, !legacy);
@@ -438,6 +441,7 @@ impl World {
             rewritten: BTreeMap::new(),
             last_loss_seq: 0,
             authoritative_requests: BTreeMap::new(),
+            acts_large: false,
             loses_machine: false,
             lost_machine: None,
             lost_machine_at: 0,

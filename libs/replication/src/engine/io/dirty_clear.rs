@@ -10,7 +10,7 @@ use crate::range::{ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::Kind;
 
-/// Interval between scans for clean regions. Limits the internal flushes of this module to one per second.
+/// Interval between checks for clean regions, which batches the `Clean` messages.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<P: Payload> Engine<P> {

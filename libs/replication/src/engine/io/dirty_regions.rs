@@ -12,16 +12,12 @@ use crate::time::Time;
 /// Minimum time for which a region stays dirty after its last write. Setting the bit again costs a page write
 /// on every replica, while keeping it only adds a little repair work after a crash.
 pub(in crate::engine) const MIN_IDLE_TIME: Duration = Duration::from_secs(5);
-/// Above this number of dirty regions, the idle time is not enforced. This bounds the repair work after a
-/// crash.
-pub(in crate::engine) const DIRTY_REGIONS_SOFT_LIMIT: usize = 4096;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Region {
     writes_in_flight: u32,
     /// Sequence number of the latest start or end of a write.
     touched: u64,
-    last_write: Time,
 }
 
 /// A logical timestamp within one engine. It increases whenever a write starts or ends.
@@ -32,6 +28,9 @@ pub(in crate::engine) struct WriteSeq(u64);
 #[derive(Debug, Default)]
 pub(in crate::engine) struct DirtyTracker {
     regions: BTreeMap<u64, Region>,
+    /// The time of the last write of each region without a write in flight, by its `touched` and its index.
+    /// The least recently written regions come first, so finding the idle ones does not visit the others.
+    quiet: BTreeMap<(u64, u64), Time>,
     seq: u64,
     /// All writes that ended up to this sequence number are durable on the whole in-sync set.
     flushed: WriteSeq,
@@ -61,9 +60,12 @@ impl DirtyTracker {
         self.seq += 1;
         for index in regions {
             let region = self.regions.entry(index).or_default();
+            self.quiet.remove(&(region.touched, index));
             region.writes_in_flight = region.writes_in_flight.saturating_add_signed(delta);
             region.touched = self.seq;
-            region.last_write = now;
+            if region.writes_in_flight == 0 || mutation!(CleanWhileWriting) {
+                self.quiet.insert((self.seq, index), now);
+            }
         }
     }
 
@@ -107,37 +109,34 @@ impl DirtyTracker {
     }
 
     /// Returns the idle regions that may be declared clean, because a flush and a later pair of milestones
-    /// cover them. The flag is true if other idle regions still need a flush.
+    /// cover them. The flag is true if other idle regions still need a flush. That happens at most once per
+    /// [`MIN_IDLE_TIME`], because a flush covers all earlier writes.
     pub(in crate::engine) fn idle(&self, now: Time) -> (Vec<u64>, bool) {
-        let min_idle = if self.regions.len() > DIRTY_REGIONS_SOFT_LIMIT {
-            Duration::ZERO
+        let is_idle =
+            |last_write: Time| now.since(last_write) >= MIN_IDLE_TIME || mutation!(CleanWhileWriting);
+        let covered = if mutation!(CleanWithoutFlush) {
+            self.seq()
+        } else if mutation!(CleanBeforeMilestone) {
+            self.flushed
         } else {
-            MIN_IDLE_TIME
+            self.detectable
         };
-        let min_idle = if mutation!(CleanWhileWriting) {
-            Duration::ZERO
-        } else {
-            min_idle
-        };
-        let quiet = |region: &Region| region.writes_in_flight == 0 || mutation!(CleanWhileWriting);
-        let idle = |region: &Region| quiet(region) && now.since(region.last_write) >= min_idle;
-        let mut clean = Vec::new();
-        let mut needs_flush = false;
-        for (index, region) in self.regions.iter().filter(|(_, region)| idle(region)) {
-            let flushed = region.touched <= self.flushed.0;
-            let detectable =
-                region.touched <= self.detectable.0 || (flushed && mutation!(CleanBeforeMilestone));
-            if detectable || mutation!(CleanWithoutFlush) {
-                clean.push(*index);
-            } else if !flushed {
-                needs_flush = true;
-            }
-        }
-        (clean, needs_flush)
+        let clean = self
+            .quiet
+            .range(..(covered.0 + 1, 0))
+            .take_while(|(_, last_write)| is_idle(**last_write))
+            .map(|((_, index), _)| *index);
+        let mut unflushed = self.quiet.range((self.flushed.max(covered).0 + 1, 0)..);
+        let needs_flush = unflushed
+            .next()
+            .is_some_and(|(_, last_write)| is_idle(*last_write));
+        (clean.collect(), needs_flush)
     }
 
     /// Removes a region that was declared clean to the whole in-sync set.
-    pub(in crate::engine) fn remove(&mut self, region: u64) {
-        self.regions.remove(&region);
+    pub(in crate::engine) fn remove(&mut self, index: u64) {
+        if let Some(region) = self.regions.remove(&index) {
+            self.quiet.remove(&(region.touched, index));
+        }
     }
 }

@@ -170,6 +170,9 @@ impl<P: Payload> Engine<P> {
         };
         job.stage = Stage::Reading;
         job.source = source;
+        if source.is_some() && self.compare_first(now, id, out) {
+            return;
+        }
         match source {
             Some(source) => {
                 let kind = if query_extents { Kind::Extents } else { Kind::Read };

@@ -15,6 +15,7 @@ pub(super) mod copy;
 pub(super) mod full_source;
 pub(super) mod out_of_sync_maps;
 pub(super) mod repair;
+pub(super) mod repair_compare;
 pub(super) mod repair_source;
 pub(super) mod sparse_copy;
 

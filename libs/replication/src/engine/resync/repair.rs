@@ -1,7 +1,7 @@
 //! Repair scheduling for divergent blocks and for blocks that a replica could not read. Blocks that a request
 //! waits for are repaired first.
 
-use super::copy::{COPY_BLOCKS, MAX_CONCURRENT_COPIES, Reason, Stage, overlaps_divergent, run_at};
+use super::copy::{MAX_CONCURRENT_COPIES, Reason, Stage, overlaps_divergent};
 use crate::body::Payload;
 use crate::engine::io::Io;
 use crate::engine::{Command, Engine, FailReason, IoError, Phase};
@@ -12,6 +12,7 @@ use crate::time::Time;
 impl<P: Payload> Engine<P> {
     /// Starts repair jobs for divergent blocks, first for those that a request waits for.
     pub(in crate::engine) fn poll_repairs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        self.poll_comparisons(now, out);
         // A stopping engine continues to repair only while client requests are in flight.
         if self.phase != Phase::Active && !(self.phase_serves() && self.has_client_io()) {
             return;
@@ -38,8 +39,7 @@ impl<P: Payload> Engine<P> {
             let Some(first) = self.next_divergent_block(now) else {
                 break;
             };
-            let range = ByteRange::of_blocks(run_at(&self.divergent, first, COPY_BLOCKS), self.row.size);
-            self.begin_copy(now, range, Reason::Repair, false, out);
+            self.begin_repair(now, first, out);
             running += 1;
         }
         if self.divergent.is_clear() && !self.awaiting_repair.is_empty() {

@@ -1,0 +1,169 @@
+//! Loading of a replica's metadata file.
+//!
+//! This is the only work of a replica that grows with its size, so a driver can do it on another thread. It
+//! reads the superblock, the dirty map and the out-of-sync maps that are in use, and keeps only their set bits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use thiserror::Error;
+
+use super::{Maps, OutOfSyncMap};
+use crate::bitmap::Bitmap;
+use crate::ids::{ReplicaId, VolumeId};
+use crate::metadata_format::{
+    BITS, FormatError, PAGE, PageCopy, PageId, Superblock, WORDS, decode_copy, decode_superblock, newest,
+};
+use crate::range::REGION;
+
+/// The reason why a replica cannot be opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum LoadError<E> {
+    /// The metadata file cannot be read.
+    #[error("cannot read the replica metadata: {0}")]
+    Read(E),
+    /// The contents of the metadata file are unusable.
+    #[error(transparent)]
+    Format(#[from] FormatError),
+}
+
+/// A metadata page with at least one corrupt copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CorruptPage {
+    /// The page.
+    pub page: PageId,
+    /// Copy A is corrupt.
+    pub first: bool,
+    /// Copy B is corrupt.
+    pub second: bool,
+}
+
+/// The decoded metadata file of a replica.
+#[derive(Debug)]
+pub struct Metadata {
+    pub(in crate::replica) volume: VolumeId,
+    pub(in crate::replica) id: ReplicaId,
+    pub(in crate::replica) superblock: Superblock,
+    pub(in crate::replica) maps: Maps,
+    corrupt: Vec<CorruptPage>,
+}
+
+impl Metadata {
+    /// Reads the superblock and the maps. `read` returns the bytes at an offset, and zeroes or nothing beyond
+    /// the end of the file.
+    pub fn load<E>(
+        volume: VolumeId,
+        id: ReplicaId,
+        read: &mut dyn FnMut(u64, usize) -> Result<Vec<u8>, E>,
+    ) -> Result<Self, LoadError<E>> {
+        let mut file = PageReader {
+            volume,
+            id,
+            read,
+            seqs: BTreeMap::new(),
+            corrupt: Vec::new(),
+        };
+        let superblock = file.superblock()?;
+        let (dirty, _) = file.map(superblock.size.div_ceil(REGION), PageId::Dirty)?;
+        let blocks = Maps::blocks(&superblock);
+        let mut out_of_sync = Vec::new();
+        for (slot, used) in (0_u8..).zip(&superblock.maps) {
+            if used.is_none() {
+                out_of_sync.push(None);
+                continue;
+            }
+            let (stored, touched) = file.map(blocks, |index| PageId::OutOfSync(slot, index))?;
+            let mut map = OutOfSyncMap {
+                occupied: stored.units(BITS).collect(),
+                blocks: stored,
+                touched,
+            };
+            //= docs/dev/replication.md#R10
+            if !mutation!(MapWithoutDirty) {
+                map.add(&dirty.regions_to_blocks(blocks));
+            }
+            out_of_sync.push(Some(map));
+        }
+        Ok(Self {
+            volume,
+            id,
+            superblock,
+            maps: Maps::new(dirty, out_of_sync, file.seqs),
+            corrupt: file.corrupt,
+        })
+    }
+
+    /// Returns the superblock.
+    pub fn superblock(&self) -> &Superblock {
+        &self.superblock
+    }
+
+    /// Returns the pages that had a corrupt copy, in the order of the file.
+    pub fn corrupt_pages(&self) -> &[CorruptPage] {
+        &self.corrupt
+    }
+}
+
+/// A reader of the metadata file that records the sequence numbers and the corruption that it finds.
+struct PageReader<'a, E> {
+    volume: VolumeId,
+    id: ReplicaId,
+    read: &'a mut dyn FnMut(u64, usize) -> Result<Vec<u8>, E>,
+    seqs: BTreeMap<PageId, u64>,
+    corrupt: Vec<CorruptPage>,
+}
+
+impl<E> PageReader<'_, E> {
+    fn superblock(&mut self) -> Result<Superblock, LoadError<E>> {
+        let both = self.read_copies(PageId::Superblock)?;
+        let (a, b) = both.split_at(PAGE);
+        self.decode(PageId::Superblock, &both);
+        let (seq, superblock) = decode_superblock(a, b, self.volume, self.id)?;
+        self.seqs.insert(PageId::Superblock, seq);
+        Ok(superblock)
+    }
+
+    /// Reads a map of `bits` bits. Also returns the indices of its corrupt pages.
+    fn map(
+        &mut self,
+        bits: u64,
+        page: impl Fn(u64) -> PageId,
+    ) -> Result<(Bitmap, BTreeSet<u64>), LoadError<E>> {
+        let (mut bitmap, mut corrupt) = (Bitmap::new(bits), BTreeSet::new());
+        for index in 0..bits.div_ceil(BITS) {
+            let both = self.read_copies(page(index))?;
+            let (a, b) = self.decode(page(index), &both);
+            //= docs/dev/replication.md#R11
+            // If either copy is corrupt, set all bits of the page. The valid copy may be the older one,
+            // because the corruption may have happened after the write.
+            if (a == PageCopy::Corrupt || b == PageCopy::Corrupt) && !mutation!(DamagedIsClean) {
+                bitmap.set_range(index * BITS..(index + 1) * BITS);
+                corrupt.insert(index);
+            }
+            match newest(a, b) {
+                PageCopy::Valid { seq, body } => {
+                    self.seqs.insert(page(index), seq);
+                    bitmap.or_bytes(index * WORDS, body);
+                }
+                PageCopy::Blank | PageCopy::Corrupt => {}
+                PageCopy::Newer(version) => return Err(FormatError::Newer(version).into()),
+            }
+        }
+        Ok((bitmap, corrupt))
+    }
+
+    fn read_copies(&mut self, page: PageId) -> Result<Vec<u8>, LoadError<E>> {
+        let mut both = (self.read)(page.offset(false), 2 * PAGE).map_err(LoadError::Read)?;
+        both.resize(2 * PAGE, 0);
+        Ok(both)
+    }
+
+    fn decode<'b>(&mut self, page: PageId, both: &'b [u8]) -> (PageCopy<'b>, PageCopy<'b>) {
+        let (a, b) = both.split_at(PAGE);
+        let [a, b] = [a, b].map(|copy| decode_copy(copy, page, self.volume, self.id));
+        let (first, second) = (a == PageCopy::Corrupt, b == PageCopy::Corrupt);
+        if first || second {
+            self.corrupt.push(CorruptPage { page, first, second });
+        }
+        (a, b)
+    }
+}
