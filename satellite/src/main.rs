@@ -14,6 +14,7 @@ use stor_replication::ids::VolumeId;
 use stor_satellite::agent::{self, Options, ShutdownMode};
 use stor_satellite::attach::transports;
 use stor_satellite::pool::disk::lsblk::ScanOptions;
+use stor_satellite::replica_server::MAX_DATA_THREADS;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -98,6 +99,9 @@ struct Run {
         value_parser = |text: &str| address::host_and_port(text).map(|(host, port)| (host.to_owned(), port))
     )]
     data_address: Option<(String, Option<u16>)>,
+    /// Maximum number of threads that serve replicas, from 1 to 64; by default, half of the cores, at most 8.
+    #[arg(long, env = "STOR_DATA_THREADS", value_name = "N", value_parser = data_threads)]
+    data_threads: Option<usize>,
     /// Directory for the links to volume devices.
     #[arg(
         long,
@@ -159,6 +163,16 @@ fn node(text: &str) -> Result<String, stor_name::NameError> {
     let name = stor_name::of_machine(text);
     stor_name::check(stor_name::Kind::Node, &name)?;
     Ok(name)
+}
+
+fn data_threads(text: &str) -> Result<usize, String> {
+    let threads = text
+        .parse()
+        .ok()
+        .filter(|threads| (1..=MAX_DATA_THREADS).contains(threads));
+    threads.ok_or_else(|| {
+        format!("use a number from 1 to {MAX_DATA_THREADS}, or omit the setting for the default")
+    })
 }
 
 fn transport_list(text: &str) -> Result<TransportList, String> {
@@ -271,6 +285,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         join_token_file: run.join_token_file,
         data_listen: run.data_listen,
         data_address,
+        data_threads: run.data_threads,
         device_dir: run.device_dir,
         key_dir: run.key_dir,
         transports: run

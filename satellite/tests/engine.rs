@@ -97,7 +97,9 @@ impl Storage {
             let trust = Trust::new(issue_credentials(&storage.ca, &format!("s{number}"))).unwrap();
             peers.set_trust(trust.clone());
             storage.trusts.push(trust);
-            let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
+            let server = Server::start("127.0.0.1:0".parse().unwrap(), peers)
+                .unwrap()
+                .with_data_threads(Some(4));
             server.trust(Keyring::new(vec![trusted]));
             server.set(vec![spec.clone()]);
             wait_for("the replica to be ready", || {

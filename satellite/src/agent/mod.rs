@@ -65,6 +65,8 @@ pub struct Options {
     pub data_listen: Option<SocketAddr>,
     /// The `host:port` at which other nodes reach the replica server.
     pub data_address: Option<String>,
+    /// The maximum number of data threads, or `None` for the default.
+    pub data_threads: Option<usize>,
     /// The directory for the symbolic links to devices.
     pub device_dir: PathBuf,
     /// The directory with the keys of encrypted volumes, or `None` for the default.
@@ -150,8 +152,9 @@ pub async fn run(
     }
     let serve = |listen| Server::start(listen, peers.clone());
     let server = options.data_listen.map(serve).transpose()?;
+    let server = server.map(|server| server.with_data_threads(options.data_threads));
     if let Some(server) = &server {
-        tracing::info!(address = %server.address(), "replica server started");
+        tracing::info!(address = %server.address(), data_threads = server.data_threads(), "replica server started");
     }
     let hello = proto::Hello {
         protocol: PROTOCOL,

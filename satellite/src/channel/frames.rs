@@ -34,6 +34,34 @@ pub(super) struct Frames {
     pub(super) features: Option<Features>,
 }
 
+/// The decoder state without its pooled buffer, so that it can move to another thread.
+#[derive(Debug)]
+pub(super) struct DetachedFrames {
+    header: [u8; HEADER],
+    header_len: usize,
+    /// The frame that is being received, and its payload so far.
+    partial: Option<(Framed, Vec<u8>)>,
+    features: Option<Features>,
+}
+
+impl DetachedFrames {
+    pub(super) fn attach(self, pool: &BufPool) -> Frames {
+        let partial = self.partial.map(|(framed, bytes)| {
+            let (mut buf, filled) = (pool.take(framed.payload as usize), bytes.len());
+            if let Some(start) = buf.get_mut(..filled) {
+                start.copy_from_slice(&bytes);
+            }
+            (Partial { framed, filled }, buf)
+        });
+        Frames {
+            header: self.header,
+            header_len: self.header_len,
+            partial,
+            features: self.features,
+        }
+    }
+}
+
 impl Frames {
     pub(super) fn new() -> Self {
         Self {
@@ -41,6 +69,21 @@ impl Frames {
             header_len: 0,
             partial: None,
             features: None,
+        }
+    }
+
+    pub(super) fn detach(self) -> DetachedFrames {
+        let copy = |(partial, buf): (Partial, Buf)| {
+            (
+                partial.framed,
+                buf.get(..partial.filled).unwrap_or_default().to_vec(),
+            )
+        };
+        DetachedFrames {
+            header: self.header,
+            header_len: self.header_len,
+            partial: self.partial.map(copy),
+            features: self.features,
         }
     }
 

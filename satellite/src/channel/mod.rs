@@ -13,6 +13,7 @@
 //! closes the connection with a [`ChannelError`].
 
 mod frames;
+mod handover;
 #[cfg(test)]
 mod socket_tests;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use thiserror::Error;
 
 pub(crate) use self::frames::Messages;
 use self::frames::{Frames, Partial};
+pub(crate) use self::handover::Detached;
 use self::tls::{DecryptError, Tls, TlsError};
 use crate::payload::Data;
 
@@ -166,6 +168,20 @@ impl Channel {
         pool: &BufPool,
         messages: &mut Messages,
     ) -> Result<(), ChannelError> {
+        let inbox = self.decode(completion, reactor, pool, messages)?;
+        self.receive_next(inbox, reactor, pool);
+        Ok(())
+    }
+
+    /// Like [`Channel::received`], but submits no receive. Returns the inbox, for [`Channel::receive_next`] or
+    /// [`Channel::detach`].
+    pub(crate) fn decode(
+        &mut self,
+        completion: Completion,
+        reactor: &mut Reactor,
+        pool: &BufPool,
+        messages: &mut Messages,
+    ) -> Result<Buf, ChannelError> {
         let (Outcome::Count(count @ 1..), Some(mut buf)) = (completion.result?, completion.buf) else {
             return Err(ChannelError::Closed);
         };
@@ -189,6 +205,11 @@ impl Channel {
             buf.copy_within(consumed..buffered, 0);
             self.buffered = buffered - consumed;
         }
+        Ok(buf)
+    }
+
+    /// Submits the next receive. `buf` is the inbox that [`Channel::decode`] returned.
+    pub(crate) fn receive_next(&mut self, buf: Buf, reactor: &mut Reactor, pool: &BufPool) {
         if matches!(self.stage, Stage::Plaintext)
             && let Some((partial, payload)) = self.frames.lend(DIRECT_RECEIVE_THRESHOLD)
         {
@@ -199,7 +220,6 @@ impl Channel {
             let inbox = self.resize_inbox(buf, pool);
             reactor.recv(self.fd, inbox, self.buffered, self.recv_token);
         }
-        Ok(())
     }
 
     /// Returns an inbox of the right size for the next receive, with the buffered bytes preserved.

@@ -5,7 +5,7 @@
 //! only its own replicas.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use stor_replication::authorization::Authorised;
 use stor_replication::digest::Digests;
@@ -56,8 +56,8 @@ pub(super) enum TaskResult {
     Grown(u64, io::Result<()>),
     /// The result of checking whether a failed disk may accept writes again.
     DiskChecked(Result<(), String>),
-    /// The free bytes of a pool that was full.
-    FreeSpace(PathBuf, io::Result<u64>),
+    /// The free space of a pool that was full has been checked.
+    FreeSpaceChecked,
 }
 
 /// A finished blocking task and the replica that it belongs to.
@@ -129,6 +129,7 @@ impl Loop<'_> {
             TaskResult::Truncated => {
                 served.pending -= 1;
                 served.cow.truncate_finished();
+                self.changed = true;
             }
             TaskResult::CloneCreated(outcome) => {
                 // A failed attempt may have left a file behind.
@@ -167,10 +168,7 @@ impl Loop<'_> {
                 served.pending -= 1;
                 self.disk_checked(key, found);
             }
-            TaskResult::FreeSpace(pool, free) => {
-                served.pending -= 1;
-                self.free_space_checked(pool, free);
-            }
+            TaskResult::FreeSpaceChecked => served.pending -= 1,
         }
         self.advance_cow(key);
         self.advance_pre_sync(key);
@@ -319,12 +317,21 @@ impl Loop<'_> {
     }
 
     /// Frees space in a full pool for its replicas, by removing pre-resync clones and aborting copy-on-write
-    /// snapshots.
+    /// snapshots on all data threads.
     pub(super) fn reclaim_space(&mut self, replica_key: Key) {
         let Some(Slot::Served(served)) = self.slots.get(&replica_key) else {
             return;
         };
-        for key in self.served_in(&pool_of(&served.spec)) {
+        let pool = pool_of(&served.spec);
+        for thread in self.shared.other_threads(&self.mailbox) {
+            thread.post(|inbox| inbox.full_pools.extend([pool.clone()]));
+        }
+        self.reclaim_space_in(&pool);
+    }
+
+    /// Frees the space that this thread's replicas can spare in a full pool.
+    pub(super) fn reclaim_space_in(&mut self, pool: &Path) {
+        for key in self.served_in(pool) {
             if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
                 served.reclaim_space();
             }
@@ -333,7 +340,7 @@ impl Loop<'_> {
         }
     }
 
-    /// The replicas of a pool that are being served.
+    /// The replicas of a pool that this thread serves.
     pub(super) fn served_in(&self, pool: &Path) -> Vec<Key> {
         let is_in = |slot: &Slot| matches!(slot, Slot::Served(served) if pool_of(&served.spec) == pool);
         let slots = self.slots.iter();

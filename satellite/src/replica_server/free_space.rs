@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use stor_device::file;
@@ -12,6 +13,7 @@ use stor_replication::time::Time;
 
 use super::blocking::TaskResult;
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
+use super::shared::{Shared, lock};
 use crate::pool::MIN_POOL_FREE_BYTES;
 use crate::pool::backing::ReplicaStore;
 
@@ -44,35 +46,45 @@ impl Loop<'_> {
             return;
         };
         let (store, pool) = (served.spec.store.clone(), pool_of(&served.spec));
-        if !self.space_checks.begin(pool.clone(), now()) {
+        if !lock(&self.shared.space_checks).begin(pool.clone(), now()) {
             return;
         }
         served.pending += 1;
-        let same = pool.clone();
+        let (shared, same) = (self.shared, pool.clone());
+        let in_task = Arc::clone(shared);
         self.spawn_task(
             key,
-            move || TaskResult::FreeSpace(pool, free(&store)),
-            |error| TaskResult::FreeSpace(same, Err(error)),
+            move || finish_check(&in_task, pool, free(&store)),
+            |error| finish_check(shared, same, Err(error)),
         );
     }
 
-    /// Handles the result of a free space check.
-    pub(super) fn free_space_checked(&mut self, pool: PathBuf, free: io::Result<u64>) {
-        match free {
-            Ok(free) if free >= MIN_POOL_FREE_BYTES => {
-                tracing::info!(pool = %pool.display(), free, "the pool has free space again");
-                for key in self.served_in(&pool) {
-                    self.step(key, Event::SpaceAvailable);
-                }
-            }
-            Ok(_) => {}
-            // The agent also monitors the pool and reports its errors.
-            Err(error) => {
-                tracing::debug!(pool = %pool.display(), %error, "cannot check the pool's free space");
+    /// Tells this thread's replicas in a pool that it has free space again.
+    pub(super) fn space_available(&mut self, pool: &Path) {
+        for key in self.served_in(pool) {
+            self.step(key, Event::SpaceAvailable);
+        }
+    }
+}
+
+/// Passes the result of a check to all data threads. It runs in the task, so that the other threads do not
+/// depend on the one that started the check.
+fn finish_check(shared: &Shared, pool: PathBuf, free: io::Result<u64>) -> TaskResult {
+    match free {
+        Ok(free) if free >= MIN_POOL_FREE_BYTES => {
+            tracing::info!(pool = %pool.display(), free, "the pool has free space again");
+            for thread in shared.threads() {
+                thread.post(|inbox| inbox.freed_pools.extend([pool.clone()]));
             }
         }
-        self.space_checks.end(pool, now());
+        Ok(_) => {}
+        // The agent also monitors the pool and reports its errors.
+        Err(error) => {
+            tracing::debug!(pool = %pool.display(), %error, "cannot check the pool's free space");
+        }
     }
+    lock(&shared.space_checks).end(pool, now());
+    TaskResult::FreeSpaceChecked
 }
 
 /// The pool's free bytes, as reported by the kernel.
@@ -89,6 +101,18 @@ fn free(store: &ReplicaStore) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn free_space_is_announced_to_every_data_thread() {
+        let shared = Shared::new();
+        let reactor = || stor_device::Reactor::new(stor_device::BackendChoice::Epoll).unwrap();
+        let threads = [Loop::new(reactor(), &shared), Loop::new(reactor(), &shared)];
+        finish_check(&shared, "full".into(), Ok(0));
+        finish_check(&shared, "freed".into(), Ok(MIN_POOL_FREE_BYTES));
+        for thread in threads {
+            assert_eq!(lock(&thread.mailbox.inbox).freed_pools, ["freed".into()].into());
+        }
+    }
 
     #[test]
     fn concurrent_requests_share_one_space_check() {

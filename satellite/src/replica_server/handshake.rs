@@ -2,14 +2,14 @@
 //!
 //! Any client that can reach the port can make this node compute a handshake. The number and duration of
 //! pending handshakes are therefore limited, and so is the number of handshake steps per loop iteration: one
-//! step while replica I/O is in flight.
+//! step while the thread also relays I/O.
 //!
 //! At the limit, a new connection evicts one from the source network that holds the most, so a flooding
 //! client displaces only its own connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use stor_device::{Completion, Fd};
@@ -17,7 +17,9 @@ use stor_pki::network;
 use stor_replication::ids::ConnId;
 use stor_replication::time::Time;
 
-use super::event_loop::{Conn, Loop, RECV, SEND, now};
+use super::connections::{Conn, ConnectionPermit, RECV, SEND, address_of};
+use super::event_loop::now;
+use super::listener::Listener;
 use crate::channel::tls::Tls;
 use crate::channel::{Channel, ChannelError};
 use crate::peer_tls::{Peers, PeersError};
@@ -135,7 +137,7 @@ impl Handshakes {
         queue.push_back((conn, completion));
     }
 
-    /// The queued messages to process in this loop iteration. `busy` means that replica I/O is in flight.
+    /// The queued messages to process in this loop iteration. `busy` means that the relay is in use.
     pub(super) fn next_batch(&mut self, busy: bool) -> Vec<(ConnId, Completion)> {
         let limit = if busy { 1 } else { MAX_STEPS_PER_ITERATION };
         let mut batch = Vec::new();
@@ -152,10 +154,10 @@ impl Handshakes {
     }
 }
 
-impl Loop<'_> {
+impl Listener<'_> {
     /// Starts the TLS handshake. No request is processed before the peer has authenticated.
-    pub(super) fn start_handshake(&mut self, id: ConnId, fd: Fd) {
-        let from = self.address_of(fd).map(|address| address.ip());
+    pub(super) fn start_handshake(&mut self, id: ConnId, fd: Fd, permit: ConnectionPermit) {
+        let from = address_of(fd, &mut self.reactor).map(|address| address.ip());
         let (tls, evicted) = match self.handshakes.register(id, from, now()) {
             Ok(result) => result,
             Err(error) => {
@@ -171,7 +173,7 @@ impl Loop<'_> {
         let tokens = (RECV | id.0, SEND | id.0);
         match Channel::new(fd, tls, tokens, &mut self.reactor, &self.pool) {
             Ok(channel) => {
-                self.conns.insert(id, Conn::new(channel));
+                self.conns.insert(id, Conn::new(channel, permit));
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot set up a data connection");
@@ -188,22 +190,12 @@ impl Loop<'_> {
             && self.handshakes.is_waiting(id)
             && let Some(times) = self.rejection_log.admit(now().0, "stranger")
         {
-            let peer = self.peer_address(id);
+            let peer = self.conns.peer_address(id, &mut self.reactor);
             tracing::warn!(
                 peer, %error, times,
                 "data connection rejected: the peer did not present a valid node certificate of this cluster"
             );
         }
-    }
-
-    pub(super) fn peer_address(&mut self, id: ConnId) -> Option<String> {
-        let fd = self.conns.get(&id)?.channel.fd();
-        self.address_of(fd).map(|address| address.to_string())
-    }
-
-    fn address_of(&mut self, fd: Fd) -> Option<SocketAddr> {
-        let socket = self.reactor.descriptor(fd)?;
-        rustix::net::getpeername(socket).ok()??.try_into().ok()
     }
 }
 

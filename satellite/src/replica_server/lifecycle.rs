@@ -5,17 +5,18 @@
 //! no operations in flight.
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
 use super::open::{self, OpenError};
 use super::replica::Served;
+use super::shared::{Shared, lock};
 use super::{ReplicaSpec, ReplicaState};
 use crate::snapshot::create::RestoreProgress;
 
-/// Maximum number of replicas of one pool that are created or opened concurrently. A pool with a hung disk
-/// blocks only its own replicas.
+/// Maximum number of replicas of one pool that are created or opened concurrently, by all data threads. A
+/// pool with a hung disk blocks only its own replicas.
 const MAX_OPENS_PER_POOL: usize = 2;
 /// Delay before retrying files that could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,31 +28,62 @@ fn is_restored(spec: &ReplicaSpec) -> bool {
     spec.create.is_some() && spec.source.is_some()
 }
 
+/// One of a pool's [`MAX_OPENS_PER_POOL`]. The opening thread holds it, so a stalled data thread holds none.
+struct OpenPermit {
+    shared: Arc<Shared>,
+    limit: (PathBuf, bool),
+}
+
+impl OpenPermit {
+    fn acquire(shared: &Arc<Shared>, spec: &ReplicaSpec) -> Option<Self> {
+        // Restores have their own limit. Copying a snapshot can take an hour and must not block other opens.
+        let limit = (pool_of(spec), is_restored(spec));
+        let mut opening = lock(&shared.opening);
+        let busy = opening.entry(limit.clone()).or_default();
+        (*busy < MAX_OPENS_PER_POOL).then(|| {
+            *busy += 1;
+            let shared = Arc::clone(shared);
+            Self { shared, limit }
+        })
+    }
+}
+
+impl Drop for OpenPermit {
+    fn drop(&mut self) {
+        if let Some(busy) = lock(&self.shared.opening).get_mut(&self.limit) {
+            *busy = busy.saturating_sub(1);
+        }
+        for thread in self.shared.threads() {
+            thread.post(|inbox| inbox.open_finished = true);
+        }
+    }
+}
+
 impl Loop<'_> {
-    /// Applies the desired state that the agent has set.
-    pub(super) fn apply_desired_state(&mut self) {
-        let (keys, wanted, readable_snapshots, unwanted) = {
-            let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            let shared = &mut *shared;
-            (
-                shared.keys.take(),
-                shared.wanted.take(),
-                shared.readable_snapshots.take(),
-                std::mem::take(&mut shared.unwanted),
-            )
-        };
-        for (volume, snapshot, replica) in unwanted {
+    /// Applies the changes from the agent and from other threads.
+    pub(super) fn process_inbox(&mut self) {
+        let inbox = std::mem::take(&mut *lock(&self.mailbox.inbox));
+        self.opens_due |= inbox.open_finished;
+        for pool in inbox.full_pools {
+            self.reclaim_space_in(&pool);
+        }
+        for pool in inbox.freed_pools {
+            self.space_available(&pool);
+        }
+        for (volume, snapshot, replica) in inbox.unwanted {
             let key = (volume, replica);
             self.abort_cow(key, "the snapshot is no longer needed", Some(snapshot));
             self.close_when_idle(key);
         }
-        if let Some(readable_snapshots) = readable_snapshots {
-            self.set_readable_snapshots(readable_snapshots);
+        if let Some((generation, wanted)) = inbox.wanted {
+            self.generation = generation;
+            self.apply_desired_state(wanted);
         }
-        if let Some(keys) = keys {
-            self.authorizer.trust(keys);
-        }
-        let Some(wanted) = wanted else { return };
+    }
+
+    /// Applies the desired state that the agent has set.
+    fn apply_desired_state(&mut self, wanted: Vec<ReplicaSpec>) {
+        self.opens_due = true;
         let wanted = wanted.into_iter().map(|spec| ((spec.volume, spec.replica), spec));
         let before = std::mem::replace(&mut self.wanted, wanted.collect());
         self.last_errors.retain(|key, _| self.wanted.contains_key(key));
@@ -116,6 +148,7 @@ impl Loop<'_> {
         let closable = matches!(self.slots.get(&key), Some(Slot::Served(served)) if can_close(served));
         if closable && let Some(Slot::Served(served)) = self.slots.remove(&key) {
             served.close(&mut self.reactor);
+            self.opens_due = true;
             self.changed = true;
             // The replica may still be in the desired state. Wake the loop, so that the next iteration
             // reopens it without waiting for an event.
@@ -125,23 +158,16 @@ impl Loop<'_> {
 
     /// Starts creating or opening the desired replicas that are not open.
     pub(super) fn start_opens(&mut self) {
-        let mut missing = Vec::new();
-        for (key, spec) in &self.wanted {
-            // Restores have their own limit. Copying a snapshot can take an hour and must not block other
-            // opens.
-            let busy = self
-                .opening
-                .entry((pool_of(spec), is_restored(spec)))
-                .or_default();
-            if *busy < MAX_OPENS_PER_POOL && !self.slots.contains_key(key) {
-                *busy += 1;
-                missing.push(spec.clone());
-            }
+        if !std::mem::take(&mut self.opens_due) {
+            return;
         }
-        for spec in missing {
+        let missing = self
+            .wanted
+            .iter()
+            .filter(|(key, _)| !self.slots.contains_key(key));
+        let permitted = |(_, spec)| Some((OpenPermit::acquire(self.shared, spec)?, spec.clone()));
+        for (permit, spec) in missing.filter_map(permitted).collect::<Vec<_>>() {
             let key = (spec.volume, spec.replica);
-            let pool = (pool_of(&spec), is_restored(&spec));
-            let limit_key = pool.clone();
             let restored = Arc::new(RestoreProgress::default());
             let progress = Arc::clone(&restored);
             let (sender, waker) = (self.open_results.0.clone(), self.reactor.waker());
@@ -149,8 +175,9 @@ impl Loop<'_> {
                 .name("make-replica".to_owned())
                 .spawn(move || {
                     let result = open::create_if_requested(&spec, &progress).and_then(|()| open::open(&spec));
+                    drop(permit);
                     // The receiver lives as long as the process.
-                    drop(sender.send((key, limit_key, result)));
+                    drop(sender.send((key, result)));
                     waker.wake();
                 });
             match thread {
@@ -158,7 +185,6 @@ impl Loop<'_> {
                     self.slots.insert(key, Slot::Opening(restored));
                 }
                 Err(error) => {
-                    self.release_open_permit(&pool);
                     self.retry_later(
                         key,
                         ReplicaState::Failed(format!("cannot start a thread to open the replica: {error}")),
@@ -170,15 +196,8 @@ impl Loop<'_> {
         }
     }
 
-    fn release_open_permit(&mut self, pool: &(PathBuf, bool)) {
-        if let Some(busy) = self.opening.get_mut(pool) {
-            *busy = busy.saturating_sub(1);
-        }
-    }
-
     pub(super) fn process_open_results(&mut self) {
-        while let Ok((key, pool, result)) = self.open_results.1.try_recv() {
-            self.release_open_permit(&pool);
+        while let Ok((key, result)) = self.open_results.1.try_recv() {
             self.changed = true;
             self.slots.remove(&key);
             let Some(spec) = self.wanted.get(&key).cloned() else {

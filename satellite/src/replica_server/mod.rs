@@ -1,7 +1,14 @@
-//! The replica server, which serves the node's replicas to engines on a dedicated thread.
+//! The replica server, which serves the node's replicas to engines.
+//!
+//! ```text
+//! engines --> listener thread --> data thread 1: the replicas of some volumes
+//!             TLS handshakes, `-> data thread 2: the replicas of other volumes
+//!             relay, snapshot readers
+//! ```
 
 mod authorize;
 mod blocking;
+mod connections;
 mod copy_on_write;
 mod digests;
 mod event_loop;
@@ -9,23 +16,28 @@ mod free_space;
 mod grow;
 mod handshake;
 mod lifecycle;
+mod listener;
 mod metadata_damage;
 mod open;
+mod placement;
 mod pre_resync_clone;
 mod relay;
 mod reopen;
 mod replica;
 mod report;
+mod shared;
 mod snapshot_reads;
 mod thin;
+#[cfg(test)]
+mod thread_tests;
+mod threads;
 mod zero_detect;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use stor_device::{ReactorError, Waker};
@@ -35,10 +47,13 @@ use stor_attach_token::Keyring;
 use stor_replication::ids::{CacheId, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::metadata_format::Superblock;
 
+use self::shared::{Shared, lock};
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::peer_tls::Peers;
 use crate::pool::backing::ReplicaStore;
-use crate::snapshot::create::RestoreProgress;
+
+/// Upper limit for the number of data threads.
+pub const MAX_DATA_THREADS: usize = 64;
 
 /// A replica to serve.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -178,28 +193,9 @@ pub enum StartError {
     /// The reactor cannot be created.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
-    /// The data thread cannot be started.
-    #[error("cannot start the data thread: {0}")]
+    /// A thread cannot be started.
+    #[error("cannot start a thread of the replica server: {0}")]
     Thread(#[source] io::Error),
-}
-
-/// State shared between the server's thread and its handle.
-#[derive(Debug, Default)]
-pub(crate) struct Shared {
-    /// The replicas to serve; consumed by the thread.
-    wanted: Option<Vec<ReplicaSpec>>,
-    /// The keys that verify attach tokens; consumed by the thread.
-    keys: Option<Keyring>,
-    /// The snapshot replicas that other nodes may read; consumed by the thread.
-    readable_snapshots: Option<BTreeMap<SnapshotReplicaKey, PathBuf>>,
-    /// The snapshot replicas to abort; consumed by the thread.
-    unwanted: BTreeSet<SnapshotReplicaKey>,
-    /// The latest state of each replica.
-    report: Vec<ReplicaReport>,
-    /// Restore progress of the replicas that are being created.
-    restoring: HashMap<event_loop::Key, Arc<RestoreProgress>>,
-    /// The number of engine connections that are bound to a replica.
-    sessions: usize,
 }
 
 /// Number of retries and retry interval for binding the port. The socket of a killed satellite stays open
@@ -218,19 +214,20 @@ fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(listen)
 }
 
-/// Handle on the server's thread, which lives as long as the process.
+/// Handle on the server's threads, which live as long as the process.
 #[derive(Debug)]
 pub struct Server {
     address: SocketAddr,
     backend: &'static str,
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Shared>,
+    /// Wakes the listener thread.
     waker: Waker,
     peers: Peers,
 }
 
 impl Server {
-    /// Listens on `listen` and starts the thread. `peers` holds this node's TLS credentials and trust bundle.
-    /// No connection is accepted until it has a certificate.
+    /// Listens on `listen` and starts the first data thread. `peers` holds this node's TLS credentials and
+    /// trust bundle. No connection is accepted until it has a certificate.
     pub fn start(listen: SocketAddr, peers: Peers) -> Result<Self, StartError> {
         let listen_error = |source| StartError::Listen {
             address: listen,
@@ -238,17 +235,9 @@ impl Server {
         };
         let listener = bind(listen).map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
-        let shared = Arc::new(Mutex::new(Shared::default()));
-        let (sender, receiver) = sync_channel(1);
-        let thread_shared = Arc::clone(&shared);
-        let thread_peers = peers.clone();
-        std::thread::Builder::new()
-            .name("replicas".to_owned())
-            .spawn(move || event_loop::run(listener, &thread_shared, thread_peers, &sender))
-            .map_err(StartError::Thread)?;
-        let (waker, backend) = receiver
-            .recv()
-            .map_err(|_| StartError::Thread(io::Error::other("the thread exited during startup")))??;
+        let shared = Shared::new();
+        threads::start_data_thread(&shared)?;
+        let (waker, backend) = threads::start_listener(listener, &shared, peers.clone())?;
         Ok(Self {
             address,
             backend,
@@ -256,6 +245,21 @@ impl Server {
             waker,
             peers,
         })
+    }
+
+    /// Sets the maximum number of data threads, from 1 to [`MAX_DATA_THREADS`]. `None` keeps the default, which
+    /// depends on the number of cores.
+    #[must_use]
+    pub fn with_data_threads(self, threads: Option<usize>) -> Self {
+        if let Some(threads) = threads {
+            lock(&self.shared.placement).set_limit(threads);
+        }
+        self
+    }
+
+    /// The maximum number of data threads.
+    pub fn data_threads(&self) -> usize {
+        lock(&self.shared.placement).limit()
     }
 
     /// Address the server listens on.
@@ -275,56 +279,48 @@ impl Server {
 
     /// Sets the keys that verify attach tokens. Until the first call, every engine is rejected.
     pub fn trust(&self, keys: Keyring) {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner).keys = Some(keys);
-        self.waker.wake();
+        self.shared.authorizer().trust(keys);
     }
 
     /// Sets the replicas to serve. New replicas are opened, and created if their spec requests it. Replicas
     /// that are not in `specs` are closed. Returns immediately; [`Server::report`] shows the progress.
     pub fn set(&self, specs: Vec<ReplicaSpec>) {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner).wanted = Some(specs);
-        self.waker.wake();
+        threads::distribute_replicas(&self.shared, specs);
     }
 
     /// Sets the snapshot replicas that other satellites may read.
     pub fn set_readable_snapshots(&self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
-        self.shared
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .readable_snapshots = Some(snapshots);
+        *lock(&self.shared.readable_snapshots) = Some(snapshots);
         self.waker.wake();
     }
 
     /// Sets the snapshot replicas to abort. Copying into them stops, whether their replicas are being served
     /// or closed.
     pub fn abort_snapshots(&self, snapshots: BTreeSet<SnapshotReplicaKey>) {
-        self.shared
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .unwanted = snapshots;
-        self.waker.wake();
+        threads::distribute_aborts(&self.shared, snapshots);
     }
 
     /// The current state of the replicas. A closed replica is not listed, and its files may be removed. A
     /// replica that is closed during a copy-on-write snapshot stays listed until the snapshot is complete.
     pub fn report(&self) -> Vec<ReplicaReport> {
-        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut reports = shared.report.clone();
-        for report in &mut reports {
-            let restored = shared.restoring.get(&(report.volume, report.replica));
-            report.restore_progress = restored.and_then(|restored| restored.progress());
+        let mut reports = Vec::new();
+        for thread in self.shared.threads() {
+            let published = lock(&thread.published);
+            reports.extend(published.report.iter().map(|report| {
+                let restored = published.restoring.get(&(report.volume, report.replica));
+                ReplicaReport {
+                    restore_progress: restored.and_then(|restored| restored.progress()),
+                    ..report.clone()
+                }
+            }));
         }
         reports
     }
-}
 
-impl Server {
     /// The number of engine connections that are currently bound to a replica.
     pub fn sessions(&self) -> usize {
-        self.shared
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .sessions
+        let threads = self.shared.threads();
+        threads.map(|thread| lock(&thread.published).sessions).sum()
     }
 }
 

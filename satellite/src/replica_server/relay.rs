@@ -15,7 +15,7 @@ use stor_replication::body::Body;
 use stor_replication::ids::{ConfigSeq, ConnId, Epoch, OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::{Header, Kind, Status};
 
-use super::event_loop::{Loop, Slot};
+use super::listener::Listener;
 use crate::multi_attach::{MAX_FORWARDED_BYTES, MAX_FORWARDED_REQUESTS};
 use crate::payload::Data;
 
@@ -64,13 +64,18 @@ impl Relay {
         matches!(kind, Kind::Secondary | Kind::Serve) || self.endpoints.contains_key(&conn)
     }
 
+    /// Whether any connection uses the relay.
+    pub(super) fn is_in_use(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
     /// Whether the connection closes once its pending output is sent.
     pub(super) fn is_closing(&self, conn: ConnId) -> bool {
         matches!(self.endpoints.get(&conn), Some(Endpoint::Closing))
     }
 }
 
-impl Loop<'_> {
+impl Listener<'_> {
     /// Handles a message from a secondary or from a primary engine.
     pub(super) fn relay_message(&mut self, conn: ConnId, header: Header, body: Body<Data>) {
         match (self.relay.endpoints.get(&conn), header.kind) {
@@ -84,16 +89,9 @@ impl Loop<'_> {
 
     //= docs/dev/replication.md#R14
     fn register_primary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
-        if self.is_bound(conn) {
-            return self.drop_conn(conn, "relay request on a replica connection");
-        }
-        let here = self.slots.iter().filter(|(key, _)| key.0 == header.volume);
-        let fences = here.filter_map(|(_, slot)| match slot {
-            Slot::Served(served) => Some(served.core().superblock().fence),
-            Slot::Opening(_) | Slot::Failed { .. } => None,
-        });
-        let fenced = fences.max().unwrap_or_default();
-        if let Err(reason) = self.authorizer.check(self.node_of(conn), &header, token, fenced) {
+        let (node, fenced) = (self.conns.node_of(conn), self.shared.fence_of(header.volume));
+        let checked = self.shared.authorizer().check(node, &header, token, fenced);
+        if let Err(reason) = checked {
             return self.reject(conn, &header, reason);
         }
         let epoch = header.view.epoch;
@@ -119,11 +117,12 @@ impl Loop<'_> {
 
     //= docs/dev/replication.md#R14
     fn register_secondary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
-        if self.is_bound(conn) {
-            return self.drop_conn(conn, "relay request on a replica connection");
-        }
-        let node = self.node_of(conn).to_owned();
-        let token = match self.authorizer.check_secondary(&node, header.volume, token) {
+        let node = self.conns.node_of(conn).to_owned();
+        let checked = self
+            .shared
+            .authorizer()
+            .check_secondary(&node, header.volume, token);
+        let token = match checked {
             Ok(token) => token,
             Err(reason) => return self.reject(conn, &header, reason),
         };
@@ -225,10 +224,7 @@ impl Loop<'_> {
 
     /// Drops a closing connection if it has no pending output.
     pub(super) fn close_if_flushed(&mut self, conn: ConnId) {
-        let done = self
-            .conns
-            .get(&conn)
-            .is_none_or(|conn| !conn.channel.is_sending());
+        let done = self.conns.get(conn).is_none_or(|conn| !conn.channel.is_sending());
         if done {
             self.drop_conn(conn, "released by the volume's primary engine");
         }

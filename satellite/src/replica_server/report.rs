@@ -1,12 +1,13 @@
 //! Publication of replica state to the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use stor_replication::ids::{Epoch, Milestone, View};
 
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
+use super::shared::{Published, lock};
 use super::{ReplicaReport, ReplicaState, SuperblockInfo};
 
 impl Loop<'_> {
@@ -24,11 +25,14 @@ impl Loop<'_> {
             Slot::Opening(restored) => Some((*key, Arc::clone(restored))),
             Slot::Served(_) | Slot::Failed { .. } => None,
         });
-        let restoring = restoring.collect();
-        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        shared.report = report;
-        shared.restoring = restoring;
-        shared.sessions = self.sessions;
+        let published = Published {
+            generation: self.generation,
+            report,
+            restoring: restoring.collect(),
+            sessions: self.sessions,
+            cow_space: self.cow_space(),
+        };
+        *lock(&self.mailbox.published) = published;
     }
 
     /// Records why a replica cannot be served, until it is served again. Returns `true` if the reason has

@@ -13,7 +13,7 @@ use stor_replication::ids::{ConnId, SnapshotId};
 use stor_replication::wire::{Header, Kind, SNAPSHOT_ID, Status};
 use uuid::Uuid;
 
-use super::event_loop::Loop;
+use super::listener::Listener;
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::payload::Data;
 use crate::snapshot::reader::SnapshotFile;
@@ -45,7 +45,7 @@ pub(super) fn is_snapshot_read(kind: Kind) -> bool {
     matches!(kind, Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead)
 }
 
-impl Loop<'_> {
+impl Listener<'_> {
     /// Replaces the set of readable snapshot replicas, and disconnects the readers of any others.
     pub(super) fn set_readable_snapshots(&mut self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
         self.readable_snapshots = snapshots;
@@ -85,14 +85,13 @@ impl Loop<'_> {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);
         };
         let snapshot = SnapshotId(Uuid::from_bytes(*id));
-        if let Err(reason) = self
-            .authorizer
-            .check_snapshot(self.node_of(conn), snapshot, token)
-        {
+        let node = self.conns.node_of(conn);
+        let checked = self.shared.authorizer().check_snapshot(node, snapshot, token);
+        if let Err(reason) = checked {
             return self.reject(conn, &header, reason);
         }
-        if self.readers.contains_key(&conn) || self.is_bound(conn) {
-            return self.drop_conn(conn, "the connection already has a replica or snapshot open");
+        if self.readers.contains_key(&conn) {
+            return self.drop_conn(conn, "the connection already has a snapshot open");
         }
         if self.readers.len() + self.reads_abandoned >= MAX_READERS {
             return self.drop_conn(conn, "too many concurrent snapshot readers");

@@ -62,7 +62,9 @@ impl Storage {
         };
         let peers = Peers::default();
         peers.set_trust(trust("s1"));
-        let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
+        let server = Server::start("127.0.0.1:0".parse().unwrap(), peers)
+            .unwrap()
+            .with_data_threads(Some(4));
         let signer = Signer::generate().unwrap().0;
         server.trust(Keyring::new(vec![TrustedKey {
             key: signer.public(),

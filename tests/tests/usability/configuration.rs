@@ -90,6 +90,8 @@ fn satellite_settings() -> anyhow::Result<()> {
         ("transports = ['fuse', 'socket']\nloop_disks = 'false'", 0, VALID),
         ("controller = ['https://10.0.0.11', '10.0.0.12']", 0, VALID),
         ("data_listen = ':3371'\ndata_address = 's1'", 0, VALID),
+        ("data_threads = 4", 0, VALID),
+        ("data_threads = 0", 2, "use a number from 1 to 64"),
         (
             "controller = '10.0.0.11:3370'",
             0,

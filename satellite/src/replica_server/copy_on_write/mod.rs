@@ -1,7 +1,9 @@
 //! Driver for copy-on-write snapshots ([`crate::snapshot::copy_on_write`]) on the server's loop. Submits
 //! their reads, writes and blocking tasks, and passes the results back.
 
+use std::collections::HashMap;
 use std::io;
+use std::path::PathBuf;
 
 use stor_device::{BufPool, Completion, Outcome, Reactor, Shared, Sync};
 use stor_replication::ids::SnapshotId;
@@ -11,6 +13,7 @@ use stor_replication::replica::{DiskAction, SnapshotError, SnapshotProgress};
 use super::blocking::TaskResult;
 use super::event_loop::{ForReplica, Key, Loop, Slot, now, pool_of};
 use super::replica::{Served, Tokens, Work};
+use super::shared::CowSpace;
 use crate::payload::Data;
 use crate::snapshot::copy_on_write::blocking::{finalize, scan_holes, truncate};
 use crate::snapshot::copy_on_write::{CowSnapshot, CowTask, HoleScan, NewCowSnapshot, WaitingWrite};
@@ -296,27 +299,39 @@ impl Loop<'_> {
 
     /// Whether copy-on-write snapshots in the replica's pool hold space that is being freed or can be freed.
     pub(super) fn can_reclaim_space(&self, key: Key) -> bool {
-        let Some(Slot::Served(served)) = self.slots.get(&key) else {
-            return false;
-        };
-        let pool = pool_of(&served.spec);
-        self.slots.values().any(|slot| match slot {
-            Slot::Served(other) => other.cow.can_reclaim_space() && pool_of(&other.spec) == pool,
-            _ => false,
-        })
+        self.cow_space_in_pool(key).reclaimable
     }
 
     /// The bytes that in-progress snapshots in the replica's pool may still allocate.
     pub(super) fn reserved_in_pool(&self, key: Key) -> u64 {
+        self.cow_space_in_pool(key).reserved
+    }
+
+    /// The space of the snapshots of all data threads in the replica's pool.
+    fn cow_space_in_pool(&self, key: Key) -> CowSpace {
         let Some(Slot::Served(served)) = self.slots.get(&key) else {
-            return 0;
+            return CowSpace::default();
         };
         let pool = pool_of(&served.spec);
-        let reserved = |slot: &Slot| match slot {
-            Slot::Served(other) if pool_of(&other.spec) == pool => other.cow.reserved(),
-            _ => 0,
-        };
-        self.slots.values().map(reserved).sum()
+        let own = self.cow_space().remove(&pool).unwrap_or_default();
+        own.plus(self.shared.cow_space_of_others(&self.mailbox, &pool))
+    }
+
+    /// The space of this thread's snapshots, by pool.
+    pub(super) fn cow_space(&self) -> HashMap<PathBuf, CowSpace> {
+        let mut pools: HashMap<PathBuf, CowSpace> = HashMap::new();
+        for slot in self.slots.values() {
+            let Slot::Served(served) = slot else { continue };
+            let (reserved, reclaimable) = (served.cow.reserved(), served.cow.can_reclaim_space());
+            if reserved > 0 || reclaimable {
+                let space = pools.entry(pool_of(&served.spec)).or_default();
+                *space = space.plus(CowSpace {
+                    reserved,
+                    reclaimable,
+                });
+            }
+        }
+        pools
     }
 }
 

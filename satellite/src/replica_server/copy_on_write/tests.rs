@@ -5,9 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::Arc;
 
 use stor_device::BackendChoice;
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, VolumeId};
@@ -17,10 +16,10 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::*;
-use crate::peer_tls::Peers;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files;
-use crate::replica_server::{ReplicaSpec, Shared as ServerShared};
+use crate::replica_server::ReplicaSpec;
+use crate::replica_server::shared::Shared as ServerShared;
 use crate::snapshot::copy_on_write::MAX_IN_FLIGHT_BYTES;
 use crate::snapshot::create;
 
@@ -62,18 +61,17 @@ struct Fixture<'a> {
 
 impl<'a> Fixture<'a> {
     /// Creates a replica with some data and starts a snapshot of it.
-    fn new(pool: &TempDir, shared: &'a Mutex<ServerShared>) -> Self {
-        let mut reactor = Reactor::new(BackendChoice::Auto).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let listener = reactor.register(listener.into()).unwrap();
+    fn new(pool: &TempDir, shared: &'a Arc<ServerShared>) -> Self {
         let spec = spec(pool.path());
-        shared.lock().unwrap().wanted = Some(vec![spec.clone()]);
         let copy = replica_files::snapshot_path(&spec.data, SNAPSHOT, spec.replica);
         let mut bench = Self {
-            server: Loop::new(reactor, listener, shared, Peers::default()),
+            server: Loop::new(Reactor::new(BackendChoice::Auto).unwrap(), shared),
             snapshot_path: copy.clone(),
         };
-        bench.server.reactor.waker().wake();
+        bench
+            .server
+            .mailbox
+            .post(|inbox| inbox.wanted = Some((1, vec![spec.clone()])));
         bench.until(|server| matches!(server.slots.get(&key()), Some(Slot::Served(_))));
         for from in [0, SIZE - MIB] {
             let data = File::options().write(true).open(&spec.data).unwrap();
@@ -136,7 +134,7 @@ fn is_idle(server: &Loop<'_>) -> bool {
 
 #[test]
 fn large_discard_uses_bounded_memory_and_snapshot_is_complete() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
     for part in 0..3 {
         bench.discard(part, ByteRange::new(part * 32 * MIB, 32 * MIB));
@@ -158,7 +156,7 @@ fn large_discard_uses_bounded_memory_and_snapshot_is_complete() {
 
 #[test]
 fn blocked_write_aborts_snapshot_instead_of_failing_volume() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
     bench.discard(0, ByteRange::new(0, 4096));
     bench.server.abort_slow_cow(key());
@@ -178,31 +176,31 @@ fn blocked_write_aborts_snapshot_instead_of_failing_volume() {
 
 #[test]
 fn replica_closes_after_its_snapshots_complete() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
-    shared.lock().unwrap().wanted = Some(Vec::new());
-    bench.server.reactor.waker().wake();
+    bench
+        .server
+        .mailbox
+        .post(|inbox| inbox.wanted = Some((2, Vec::new())));
     bench.until(|server| server.slots.is_empty());
     bench.assert_complete();
 }
 
 #[test]
 fn closing_replica_does_not_wait_for_deleted_snapshot() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
-    {
-        let mut shared = shared.lock().unwrap();
-        shared.wanted = Some(Vec::new());
-        shared.unwanted = BTreeSet::from([(key().0, SNAPSHOT, key().1)]);
-    }
-    bench.server.reactor.waker().wake();
+    bench.server.mailbox.post(|inbox| {
+        inbox.wanted = Some((2, Vec::new()));
+        inbox.unwanted = BTreeSet::from([(key().0, SNAPSHOT, key().1)]);
+    });
     bench.until(|server| server.slots.is_empty());
     assert!(!bench.snapshot_path.exists());
 }
 
 #[test]
 fn full_pool_reclaims_space_by_aborting_snapshots() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
     assert!(bench.server.can_reclaim_space(key()));
     bench.server.reclaim_space(key());
@@ -216,8 +214,35 @@ fn full_pool_reclaims_space_by_aborting_snapshots() {
 }
 
 #[test]
+fn snapshot_space_is_reserved_and_reclaimed_across_threads() {
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
+    let mut bench = Fixture::new(&pool, &shared);
+    bench.server.mark_changed();
+    bench.server.publish();
+    let spec = ReplicaSpec {
+        volume: VolumeId(Uuid::from_u128(2)),
+        data: pool.path().join("other.data"),
+        meta: pool.path().join("other.meta"),
+        ..spec(pool.path())
+    };
+    let other_key = (spec.volume, spec.replica);
+    let mut other = Loop::new(Reactor::new(BackendChoice::Auto).unwrap(), &shared);
+    other.mailbox.post(|inbox| inbox.wanted = Some((1, vec![spec])));
+    while !matches!(other.slots.get(&other_key), Some(Slot::Served(_))) {
+        other.run_once(&mut Vec::new());
+    }
+    assert_eq!(other.reserved_in_pool(other_key), 2 * MIB);
+    assert!(other.can_reclaim_space(other_key));
+    other.reclaim_space(other_key);
+    bench.until(is_idle);
+    assert!(!bench.snapshot_path.exists(), "the snapshot was not aborted");
+    assert_eq!(other.reserved_in_pool(other_key), 0);
+    assert!(!other.can_reclaim_space(other_key));
+}
+
+#[test]
 fn reserved_space_is_bounded_by_replica_allocation() {
-    let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
     assert_eq!(bench.server.reserved_in_pool(key()), 2 * MIB);
     bench.discard(0, ByteRange::new(0, MIB));

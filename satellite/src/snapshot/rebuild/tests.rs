@@ -56,7 +56,9 @@ struct SourceNode {
 impl SourceNode {
     fn new(snapshots: &[(u128, &[u8])]) -> Self {
         let peers = Peers::for_node("s1", &CA);
-        let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
+        let server = Server::start("127.0.0.1:0".parse().unwrap(), peers)
+            .unwrap()
+            .with_data_threads(Some(4));
         let signer = Signer::generate().unwrap().0;
         let pool = tempfile::tempdir_in("/var/tmp").unwrap();
         server.trust(Keyring::new(vec![TrustedKey {

@@ -1,0 +1,301 @@
+//! The event loop of the listener thread, which accepts and authenticates all data connections.
+//!
+//! A connection's first request selects its thread. A request for a replica moves the connection to the data
+//! thread of that volume. Relay connections and snapshot readers use no replica and stay here, so their limits
+//! apply to the whole node. Handshakes never delay replica I/O.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+
+use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor};
+use stor_host::log_limit::LogLimiter;
+use stor_replication::authorization::AttachTokenRejection;
+use stor_replication::body::Body;
+use stor_replication::ids::ConnId;
+use stor_replication::time::Time;
+use stor_replication::wire::Header;
+
+use super::connections::{ACCEPT, Connections, KIND, MAX_CONNECTIONS, RECV, SEND};
+use super::event_loop::{MAX_IDLE_BUFFER_BYTES, RESULT_QUEUE_CAPACITY, now, wait};
+use super::handshake::Handshakes;
+use super::relay::Relay;
+use super::shared::{Handover, Shared, lock};
+use super::snapshot_reads::{ReadDone, Reader, is_snapshot_read};
+use crate::channel::Messages;
+use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::payload::Data;
+use crate::peer_tls::Peers;
+
+/// Delay before accepting again after an accept failed.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of the listener thread.
+pub(super) struct Listener<'a> {
+    pub(super) reactor: Reactor,
+    pub(super) pool: BufPool,
+    pub(super) shared: &'a Shared,
+    socket: Fd,
+    pub(super) conns: Connections,
+    next_conn: u64,
+    pub(super) handshakes: Handshakes,
+    /// The inbox and the unhandled requests of each connection that moves to a data thread once its output is
+    /// sent. These connections have no receive in flight.
+    leaving: HashMap<ConnId, (Buf, Messages)>,
+    /// The snapshot replicas that other nodes may read. The next two fields hold their readers and the read
+    /// results.
+    pub(super) readable_snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>,
+    pub(super) readers: HashMap<ConnId, Reader>,
+    pub(super) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
+    /// The number of read threads whose connections have closed.
+    pub(super) reads_abandoned: usize,
+    /// Forwards requests between secondaries and their primary engines.
+    pub(super) relay: Relay,
+    /// Rate limit for log messages about connections that could not be accepted or did not authenticate.
+    pub(super) rejection_log: LogLimiter,
+    /// When to retry after a failed accept.
+    accept_at: Option<Time>,
+}
+
+impl<'a> Listener<'a> {
+    pub(super) fn new(
+        mut reactor: Reactor,
+        socket: TcpListener,
+        shared: &'a Shared,
+        peers: Peers,
+    ) -> io::Result<Self> {
+        let socket = reactor.register(socket.into())?;
+        reactor.accept(socket, ACCEPT);
+        Ok(Self {
+            reactor,
+            pool: BufPool::with_limit(MAX_IDLE_BUFFER_BYTES),
+            shared,
+            socket,
+            conns: Connections::default(),
+            next_conn: 1,
+            handshakes: Handshakes::new(peers),
+            leaving: HashMap::new(),
+            readable_snapshots: BTreeMap::new(),
+            readers: HashMap::new(),
+            reads: sync_channel(RESULT_QUEUE_CAPACITY),
+            reads_abandoned: 0,
+            relay: Relay::default(),
+            rejection_log: LogLimiter::default(),
+            accept_at: None,
+        })
+    }
+
+    /// Runs one iteration: waits for events and processes them. `completions` is a reusable buffer.
+    pub(super) fn run_once(&mut self, completions: &mut Vec<Completion>) {
+        let next = self.accept_at.into_iter().chain(self.handshakes.due()).min();
+        wait(&mut self.reactor, next, completions);
+        let readable = lock(&self.shared.readable_snapshots).take();
+        if let Some(readable) = readable {
+            self.set_readable_snapshots(readable);
+        }
+        for completion in completions.drain(..) {
+            self.complete(completion);
+        }
+        for (conn, completion) in self.handshakes.next_batch(self.relay.is_in_use()) {
+            self.received(conn, completion);
+        }
+        self.tick();
+        self.process_snapshot_reads();
+        for (conn, error) in self.conns.flush(&mut self.reactor, &self.pool) {
+            self.drop_conn(conn, &error.to_string());
+        }
+    }
+
+    fn complete(&mut self, completion: Completion) {
+        let id = ConnId(completion.token & !KIND);
+        match completion.token & KIND {
+            ACCEPT => self.accepted(completion),
+            RECV if self.handshakes.is_waiting(id) => self.handshakes.enqueue(id, completion),
+            RECV => self.received(id, completion),
+            SEND => {
+                let Some(conn) = self.conns.get_mut(id) else {
+                    return;
+                };
+                if let Err(error) = conn.channel.sent(completion, &mut self.reactor, &self.pool) {
+                    self.drop_conn(id, &error.to_string());
+                } else if self.relay.is_closing(id) {
+                    self.close_if_flushed(id);
+                } else {
+                    self.hand_over_if_flushed(id);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn accepted(&mut self, completion: Completion) {
+        match completion.result {
+            Ok(Outcome::Accepted(fd)) => self.admit(fd),
+            Ok(_) => {}
+            Err(error) => {
+                // Usually the process is out of file descriptors. Retry later, without blocking I/O.
+                if let Some(times) = self.rejection_log.admit(now().0, &error.to_string()) {
+                    tracing::warn!(%error, times, "cannot accept a connection");
+                }
+                self.accept_at = Some(now() + ACCEPT_RETRY_INTERVAL);
+                return;
+            }
+        }
+        self.reactor.accept(self.socket, ACCEPT);
+    }
+
+    fn admit(&mut self, fd: Fd) {
+        let Some(permit) = self.shared.connections.acquire() else {
+            if let Some(times) = self.rejection_log.admit(now().0, "too many") {
+                tracing::warn!(
+                    limit = MAX_CONNECTIONS,
+                    times,
+                    "connection rejected: too many connections"
+                );
+            }
+            return self.reactor.close(fd);
+        };
+        let id = ConnId(self.next_conn);
+        self.next_conn += 1;
+        if let Err(error) = self.enable_keepalive(fd) {
+            tracing::warn!(%error, "cannot enable TCP keepalive: a peer that loses power will not be detected");
+        }
+        self.start_handshake(id, fd, permit);
+    }
+
+    /// Enables TCP keepalive, so that a dead peer is detected in about twenty seconds.
+    fn enable_keepalive(&mut self, fd: Fd) -> io::Result<()> {
+        use rustix::net::sockopt;
+        let Some(socket) = self.reactor.descriptor(fd) else {
+            return Ok(());
+        };
+        sockopt::set_socket_keepalive(socket, true)?;
+        sockopt::set_tcp_keepidle(socket, Duration::from_secs(10))?;
+        sockopt::set_tcp_keepintvl(socket, Duration::from_secs(3))?;
+        sockopt::set_tcp_keepcnt(socket, 3)?;
+        sockopt::set_tcp_user_timeout(socket, 20_000)?;
+        Ok(())
+    }
+
+    fn received(&mut self, id: ConnId, completion: Completion) {
+        let Some(conn) = self.conns.get_mut(id) else {
+            return;
+        };
+        let mut messages = Messages::new();
+        let decoded = conn
+            .channel
+            .decode(completion, &mut self.reactor, &self.pool, &mut messages);
+        if conn.channel.peer().is_some() {
+            self.handshakes.forget(id);
+        }
+        self.conns.flush_later(id);
+        let mut messages = messages.into_iter().peekable();
+        while let Some((header, body)) = messages.next_if(|(header, _)| self.handles(id, header)) {
+            self.request(id, header, body);
+        }
+        match decoded {
+            Ok(inbox) => match self.conns.get_mut(id) {
+                Some(_) if messages.peek().is_some() => {
+                    self.leaving.insert(id, (inbox, messages.collect()));
+                    self.hand_over_if_flushed(id);
+                }
+                Some(conn) => conn.channel.receive_next(inbox, &mut self.reactor, &self.pool),
+                None => {}
+            },
+            Err(error) => {
+                self.log_auth_failure(id, &error);
+                self.drop_conn(id, &error.to_string());
+            }
+        }
+    }
+
+    /// Whether this thread handles a request. Any other request is for a replica, or follows one that closed
+    /// the connection.
+    fn handles(&self, id: ConnId, header: &Header) -> bool {
+        let is_reader = is_snapshot_read(header.kind) || self.readers.contains_key(&id);
+        self.conns.get(id).is_some() && (is_reader || self.relay.handles(id, header.kind))
+    }
+
+    fn request(&mut self, id: ConnId, header: Header, body: Body<Data>) {
+        if is_snapshot_read(header.kind) {
+            self.snapshot_request(id, header, &body);
+        } else if self.readers.contains_key(&id) {
+            self.drop_conn(id, "unexpected request on a snapshot connection");
+        } else {
+            self.relay_message(id, header, body);
+        }
+    }
+
+    /// Moves a leaving connection to its data thread, unless it has pending output.
+    fn hand_over_if_flushed(&mut self, id: ConnId) {
+        if self.conns.get(id).is_none_or(|conn| conn.channel.is_sending()) {
+            return;
+        }
+        let Some((inbox, messages)) = self.leaving.remove(&id) else {
+            return;
+        };
+        let volume = messages.first().map(|(header, _)| header.volume);
+        let Some(thread) = volume.and_then(|volume| self.shared.thread_of(volume)) else {
+            return self.drop_conn(id, "the replica is not served on this node");
+        };
+        let Some(conn) = self.conns.remove(id) else {
+            return;
+        };
+        let sent = conn
+            .channel
+            .detach(&inbox, messages, &mut self.reactor)
+            .and_then(|channel| {
+                let handover = Handover {
+                    id,
+                    channel,
+                    rejected: conn.rejected,
+                    permit: conn.permit,
+                };
+                let sent = thread.handovers.try_send(Box::new(handover));
+                sent.map_err(|_| io::Error::other("the data thread does not respond"))
+            });
+        thread.waker.wake();
+        if let Err(error) = sent
+            && let Some(times) = self.rejection_log.admit(now().0, "handover")
+        {
+            tracing::warn!(%error, times, "data connection closed: cannot pass it to its data thread");
+        }
+    }
+
+    /// Queues a message.
+    pub(super) fn push(&mut self, id: ConnId, header: &Header, body: Body<Data>) {
+        self.conns.push(id, header, body);
+    }
+
+    /// Rejects a request without a valid attach token.
+    pub(super) fn reject(&mut self, id: ConnId, header: &Header, reason: AttachTokenRejection) {
+        if let Some(reason) = self
+            .conns
+            .reject(id, header, reason, &mut self.reactor, self.shared)
+        {
+            self.drop_conn(id, reason);
+        }
+    }
+
+    pub(super) fn drop_conn(&mut self, id: ConnId, reason: &str) {
+        if self.conns.close(id, reason, &mut self.reactor).is_some() {
+            self.handshakes.forget(id);
+            self.leaving.remove(&id);
+            self.forget_reader(id);
+            self.remove_endpoint(id);
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = now();
+        if self.accept_at.take_if(|at| *at <= now).is_some() {
+            self.reactor.accept(self.socket, ACCEPT);
+        }
+        for conn in self.handshakes.timed_out(now) {
+            self.drop_conn(conn, "the TLS handshake timed out");
+        }
+    }
+}
