@@ -138,6 +138,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// The key by which lists are sorted and paged: the volume name, then the order of the requests.
+    pub fn list_key(&self) -> String {
+        format!("{} {:020} {}", self.volume_name, self.queued, self.id)
+    }
+
     /// The full name, `VOLUME@NAME`.
     pub fn full_name(&self) -> String {
         format!("{}@{}", self.volume_name, self.name)
@@ -339,8 +344,23 @@ pub enum SnapshotFilter<'a> {
     Group(Uuid),
     /// Temporary snapshots for clones that are ready or have failed.
     Clones,
-    /// Ready snapshots whose replicas are not in the same pools as the volume's replicas.
-    Misplaced,
+    /// The snapshots of the volumes with these IDs.
+    Volumes(&'a [String]),
+    /// The ready snapshots of these volumes whose replicas are not in the same pools as the volume's replicas.
+    Misplaced(&'a [String]),
+    /// The first snapshots in the order of [`Snapshot::list_key`].
+    Page {
+        /// Only snapshots whose key sorts after this one.
+        after: &'a str,
+        /// Maximum number of snapshots.
+        limit: u64,
+        /// Only those of volumes that have or had this name.
+        volume: Option<&'a str>,
+        /// Only those of this tenant.
+        tenant: Option<&'a str>,
+        /// Only those with a replica on this node.
+        node: Option<&'a str>,
+    },
     /// Snapshots that have a replica on the node, or in the given pool of the node.
     StoredOn(&'a str, Option<&'a str>),
     /// The snapshots with these IDs.
@@ -362,7 +382,26 @@ pub fn snapshots<'a>(
             SnapshotFilter::VolumeName(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
             SnapshotFilter::Node(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
             SnapshotFilter::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
-            SnapshotFilter::Misplaced => sqlx::query_scalar(sql::SNAPSHOT_IDS_MISPLACED),
+            SnapshotFilter::Volumes(ids) => {
+                sqlx::query_scalar(sql::SNAPSHOT_IDS_OF_ANY).bind(serde_json::Value::from(ids).to_string())
+            }
+            SnapshotFilter::Misplaced(ids) => {
+                sqlx::query_scalar(sql::SNAPSHOT_IDS_MISPLACED).bind(serde_json::Value::from(ids).to_string())
+            }
+            SnapshotFilter::Page {
+                after,
+                limit,
+                volume,
+                tenant,
+                node,
+            } => sqlx::query_scalar(sql::SNAPSHOT_IDS_PAGE)
+                .bind(volume.unwrap_or(crate::load::volume_of_key(after)))
+                // Names are ASCII.
+                .bind(volume.unwrap_or("\u{80}"))
+                .bind(after)
+                .bind(tenant)
+                .bind(node)
+                .bind(crate::query::integer(limit)),
             SnapshotFilter::StoredOn(node, pool) => {
                 sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool)
             }
@@ -411,8 +450,9 @@ async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapsho
         .bind(&list)
         .fetch_all(conn)
         .await?;
+    let mut by_id: BTreeMap<_, _> = found.iter_mut().map(|snapshot| (snapshot.id, snapshot)).collect();
     for SnapshotReplicaRow(id, replica, snap_replica) in rows {
-        if let Some(snapshot) = found.iter_mut().find(|snapshot| snapshot.id == id) {
+        if let Some(snapshot) = by_id.get_mut(&id) {
             snapshot.replicas.insert(replica, snap_replica);
         }
     }

@@ -47,17 +47,15 @@ statements! {
     RENEW_API_TOKEN = "UPDATE api_tokens SET authority = ?1 WHERE name = ?2 AND authority IS NOT ?1";
     DELETE_API_TOKEN = "DELETE FROM api_tokens WHERE name = ?";
     TENANTS = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
-        (SELECT COUNT(*) FROM volumes v WHERE v.tenant = t.name) AS volumes, \
-        (SELECT COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))), 0) FROM volumes v WHERE v.tenant = t.name) AS bytes, \
-        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes, \
-        (SELECT COUNT(*) FROM snapshots s WHERE s.tenant = t.name) AS snapshots \
-        FROM tenants t WHERE t.name > ? ORDER BY t.name LIMIT ?";
+        COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
+        FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
+        LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name > ? ORDER BY t.name LIMIT ?";
     TENANT = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
-        (SELECT COUNT(*) FROM volumes v WHERE v.tenant = t.name) AS volumes, \
-        (SELECT COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))), 0) FROM volumes v WHERE v.tenant = t.name) AS bytes, \
-        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes, \
-        (SELECT COUNT(*) FROM snapshots s WHERE s.tenant = t.name) AS snapshots \
-        FROM tenants t WHERE t.name = ?";
+        COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
+        FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
+        LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name = ?";
     SET_TENANT = "INSERT INTO tenants (name, pools, most_bytes, most_volumes, most_snapshots, created, revision) VALUES (?, ?, ?, ?, ?, ?, ?) \
         ON CONFLICT (name) DO UPDATE SET pools = excluded.pools, most_bytes = excluded.most_bytes, \
         most_volumes = excluded.most_volumes, most_snapshots = excluded.most_snapshots, revision = excluded.revision";
@@ -68,7 +66,7 @@ statements! {
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ?, ? FROM audit";
     TRIM_AUDIT = "DELETE FROM audit WHERE seq <= (SELECT MAX(seq) FROM audit) - ?";
     TRIM_AUDIT_TO_COUNT = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq \
-        LIMIT MAX(0, (SELECT COUNT(*) FROM audit) - ?))";
+        LIMIT MAX(0, COALESCE((SELECT count FROM totals WHERE kind = 'audit'), 0) - ?))";
     TRIM_AUDIT_OF_CHANGE = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit WHERE change = ? \
         ORDER BY seq DESC LIMIT -1 OFFSET ?)";
     AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ? \
@@ -150,13 +148,11 @@ statements! {
         ORDER BY name LIMIT 1";
 
     POOLS = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))) FILTER (WHERE r.lost = 0), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
-        LEFT JOIN replicas r ON r.node = p.node AND r.pool = p.name LEFT JOIN volumes v ON v.id = r.volume \
-        GROUP BY p.name, p.node ORDER BY p.name, p.node";
+        COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas FROM pools p \
+        LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name ORDER BY p.name, p.node";
     POOL = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))) FILTER (WHERE r.lost = 0), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
-        LEFT JOIN replicas r ON r.node = p.node AND r.pool = p.name LEFT JOIN volumes v ON v.id = r.volume \
-        WHERE p.name = ? AND p.node = ? GROUP BY p.name, p.node";
+        COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas FROM pools p \
+        LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name WHERE p.name = ? AND p.node = ?";
     POOLS_ON = "SELECT name, kind, dir, devices, adopt, ready, replaced, revision FROM pools WHERE node = ? ORDER BY name";
     POOL_AT = "SELECT name FROM pools WHERE node = ? AND dir = ?";
     POOLS_UNREADY = "SELECT name, node, revision FROM pools WHERE ready = 0 ORDER BY node, name";
@@ -176,10 +172,11 @@ statements! {
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c \
-        WHERE c.name > ? ORDER BY c.name LIMIT ?";
+        c.sector_size, COALESCE(t.count, 0) AS volumes FROM classes c \
+        LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c WHERE c.name = ?";
+        c.sector_size, COALESCE(t.count, 0) AS volumes FROM classes c \
+        LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
     INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
         sector_size, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
@@ -192,30 +189,50 @@ statements! {
     VOLUME_IDS = "SELECT id FROM volumes ORDER BY name";
     VOLUME_IDS_PAGE = "SELECT id FROM volumes WHERE name > ? ORDER BY name LIMIT ?";
     VOLUME_IDS_OF = "SELECT id FROM volumes WHERE tenant = ? ORDER BY name";
+    VOLUME_IDS_PAGE_OF = "SELECT id FROM volumes WHERE tenant = ? AND name > ? ORDER BY name LIMIT ?";
     VOLUME_IDS_ON = "SELECT volume FROM replicas WHERE node = ?1 UNION SELECT id FROM volumes WHERE owner = ?1 \
         UNION SELECT volume FROM guests WHERE node = ?1";
-    VOLUME_IDS_ATTACHED = "SELECT id FROM volumes WHERE owner IS NOT NULL OR id IN (SELECT volume FROM guests) \
-        ORDER BY name";
-    VOLUME_IDS_SHARED = "SELECT DISTINCT volume FROM guests";
+    VOLUME_IDS_ATTACHED_PAGE = "SELECT id FROM volumes v WHERE name > ? \
+        AND (owner IS NOT NULL OR EXISTS (SELECT 1 FROM guests WHERE volume = v.id)) ORDER BY name LIMIT ?";
+    /// The first `?1` volumes that users have attached, and one for each of the first `?1` nodes that has any.
+    VOLUME_IDS_FIRST_IN_USE = "SELECT id FROM (SELECT id FROM volumes v \
+        WHERE owner IS NOT NULL AND EXISTS (SELECT 1 FROM attachments WHERE volume = v.id AND purpose = 'user') \
+        OR EXISTS (SELECT 1 FROM guests WHERE volume = v.id AND cut_off = 0) ORDER BY name LIMIT ?1) \
+        UNION SELECT id FROM (SELECT COALESCE( \
+        (SELECT v.id FROM volumes v JOIN attachments a ON a.volume = v.id WHERE v.owner = n.name AND a.purpose = 'user'), \
+        (SELECT volume FROM guests WHERE node = n.name AND cut_off = 0)) AS id \
+        FROM nodes n WHERE id IS NOT NULL ORDER BY n.name LIMIT ?1)";
+    VOLUME_IDS_SECONDARY_PENDING = "SELECT DISTINCT g.volume FROM guests g JOIN volumes v ON v.id = g.volume \
+        WHERE g.detaching = 1 OR g.cut_off <> 0 OR v.owner IS NULL";
     /// Detached volumes that may need an offline resync.
     VOLUME_IDS_NEEDING_RESYNC = "SELECT id FROM volumes WHERE clean = 0 AND owner IS NULL \
         UNION SELECT r.volume FROM replicas r JOIN volumes v ON v.id = r.volume \
         WHERE (r.in_sync = 0 OR r.leaving = 1) AND v.owner IS NULL";
     /// Detached volumes with a snapshot waiting to be created.
-    VOLUME_IDS_SNAPSHOT_PENDING = "SELECT s.volume FROM snapshots s JOIN volumes v ON v.id = s.volume \
-        WHERE s.phase = 'creating' AND v.owner IS NULL";
+    VOLUME_IDS_SNAPSHOT_PENDING = "SELECT s.volume FROM snapshots s INDEXED BY snapshots_moving \
+        JOIN volumes v ON v.id = s.volume \
+        WHERE s.phase NOT IN ('ready', 'failed') AND s.phase = 'creating' AND v.owner IS NULL";
     /// Detached volumes with a running scrub.
     VOLUME_IDS_SCRUBBING = "SELECT s.volume FROM scrubs s JOIN volumes v ON v.id = s.volume \
         WHERE s.phase = 'running' AND v.owner IS NULL";
+    VOLUME_IDS_SCRUB_RUNNING = "SELECT volume FROM scrubs WHERE phase = 'running'";
+    /// The redundant volumes whose scrub is due at about the time `?1`, longest due first. `?2` is the default
+    /// interval in days, and `?3` a JSON list of nodes whose volumes are left out.
+    VOLUME_IDS_SCRUB_DUE = "SELECT id FROM (SELECT v.id, v.name, COALESCE(c.scrub_days, ?2) AS days, \
+        MAX(julianday(v.created), COALESCE(julianday(s.begun), 0)) AS last FROM volumes v \
+        LEFT JOIN classes c ON c.name = v.class LEFT JOIN scrubs s ON s.volume = v.id WHERE s.phase IS NOT 'running') d \
+        WHERE days > 0 AND last + days <= julianday(?1) + 0.001 AND (SELECT COUNT(*) > 1 \
+        AND NOT MAX(in_sync = 0 OR node IN (SELECT value FROM json_each(?3))) FROM replicas WHERE volume = d.id) \
+        ORDER BY last, name";
     VOLUME_IDS_MAINTENANCE = "SELECT volume FROM attachments WHERE purpose = 'healing'";
     VOLUME_IDS_DETACHING = "SELECT volume FROM attachments WHERE detaching = 1";
     VOLUME_IDS_REMOVAL_PENDING = "SELECT DISTINCT volume FROM replicas WHERE leaving = 1";
     VOLUME_IDS_REPLACED = "SELECT DISTINCT volume FROM replicas WHERE replaces IS NOT NULL AND in_sync = 1";
-    VOLUME_IDS_GROWING = "SELECT id FROM volumes WHERE grow_to IS NOT NULL ORDER BY name";
+    VOLUME_IDS_GROWING = "SELECT id FROM volumes WHERE grow_to IS NOT NULL";
     VOLUME_IDS_UNVERIFIED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
     /// Volumes with a deferred deletion and no remaining live snapshot.
     VOLUME_IDS_READY_FOR_DELETION = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' AND NOT EXISTS (\
-        SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready')) ORDER BY v.name";
+        SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready'))";
     DEFER_VOLUME_DELETION = "UPDATE volumes SET retired = 1, revision = ? WHERE id = ?";
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
@@ -232,7 +249,8 @@ statements! {
         WHERE volume IN (SELECT value FROM json_each(?)) ORDER BY volume, replica";
     /// Replicas that are being created or deleted. Includes tombstones that are not held, which a node treats
     /// like any replica to delete.
-    REPLICAS_PENDING = "SELECT volume, replica, node, phase FROM replicas WHERE phase <> 'ready' \
+    REPLICAS_PENDING = "SELECT volume, replica, node, phase FROM replicas INDEXED BY replicas_moving \
+        WHERE phase <> 'ready' \
         UNION ALL SELECT volume, replica, node, 'deleting' FROM tombstones WHERE held = 0 ORDER BY volume, replica";
     INSERT_VOLUME = "INSERT INTO volumes (id, name, phase, size, epoch, config, owner, clean, clean_before, \
         lineage, min_in_sync, class, wish, created, revision, tenant, blank) \
@@ -305,18 +323,25 @@ statements! {
     SNAPSHOT_IDS_PENDING = "SELECT id FROM snapshots WHERE phase NOT IN ('ready', 'failed') \
         UNION SELECT snapshot FROM snapshot_copies WHERE phase <> 'ready'";
     /// Ready snapshots whose replicas do not match the volume's: an in-sync replica lacks a snapshot replica,
-    /// or a pool without a volume replica has one.
-    SNAPSHOT_IDS_MISPLACED = "SELECT s.id FROM snapshots s JOIN replicas r ON r.volume = s.volume \
-        WHERE s.phase = 'ready' AND s.clone IS NULL AND r.phase = 'ready' AND r.in_sync = 1 AND r.leaving = 0 AND NOT EXISTS (\
+    /// or a pool without a volume replica has one. `?` is a JSON list of volume ids.
+    SNAPSHOT_IDS_MISPLACED = "SELECT s.id FROM snapshots s WHERE s.volume IN (SELECT value FROM json_each(?)) \
+        AND s.phase = 'ready' AND (s.clone IS NULL AND EXISTS (SELECT 1 FROM replicas r WHERE r.volume = s.volume \
+        AND r.phase = 'ready' AND r.in_sync = 1 AND r.leaving = 0 AND NOT EXISTS ( \
             SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.node = r.node AND c.pool = r.pool \
-            AND c.phase = 'ready') \
-        UNION SELECT c.snapshot FROM snapshot_copies c JOIN snapshots s ON s.id = c.snapshot \
-        WHERE s.phase = 'ready' AND c.phase <> 'deleting' AND NOT EXISTS (\
+            AND c.phase = 'ready')) \
+        OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.phase <> 'deleting' AND NOT EXISTS ( \
             SELECT 1 FROM replicas r WHERE r.volume = s.volume AND r.node = c.node AND r.pool = c.pool \
-            AND r.phase <> 'deleting')";
+            AND r.phase <> 'deleting')))";
     /// Snapshots with a replica on node `?1`. `?2` is a pool, or NULL for all pools.
     SNAPSHOT_IDS_AT = "SELECT DISTINCT snapshot FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     SNAPSHOT_IDS_OF = "SELECT id FROM snapshots WHERE volume = ?";
+    /// `?` is a JSON list of volume ids.
+    SNAPSHOT_IDS_OF_ANY = "SELECT id FROM snapshots WHERE volume IN (SELECT value FROM json_each(?))";
+    /// The parameters are a range of volume names, the cursor, a tenant or NULL, a node or NULL, and the limit.
+    SNAPSHOT_IDS_PAGE = "SELECT id FROM snapshots s WHERE volume_name BETWEEN ?1 AND ?2 \
+        AND printf('%s %020d %s', volume_name, queued, id) > ?3 AND (?4 IS NULL OR tenant = ?4) \
+        AND (?5 IS NULL OR EXISTS (SELECT 1 FROM snapshot_copies WHERE snapshot = s.id AND +node = ?5)) \
+        ORDER BY volume_name, queued, id LIMIT ?6";
     SNAPSHOT_IDS_NAMED = "SELECT id FROM snapshots WHERE volume_name = ?";
     SNAPSHOT_IDS_ON = "SELECT snapshot FROM snapshot_copies WHERE node = ?1 \
         UNION SELECT s.id FROM snapshots s JOIN volumes v ON v.id = s.volume WHERE v.owner = ?1";
@@ -353,7 +378,7 @@ statements! {
     COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     DELETE_SNAPSHOT_REPLICAS_ON = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica FROM replicas \
-        WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
+        INDEXED BY replicas_source WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
     SOURCE_USERS = "SELECT COUNT(*) FROM replicas WHERE phase = 'creating' AND source_snapshot = ?";
     /// Counts by pool the replicas of the volumes that were restored from a snapshot or cloned from its
     /// volume. Replicas that are being replaced are excluded.
@@ -488,14 +513,17 @@ statements! {
         FROM backup_jobs WHERE target = ?";
     /// The unfinished restores, and the other unfinished jobs that have a node.
     RUNNING_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
-        FROM backup_jobs WHERE ended IS NULL AND (node IS NOT NULL OR kind = 'restore') ORDER BY id";
+        FROM backup_jobs INDEXED BY backup_jobs_queue \
+        WHERE ended IS NULL AND (node IS NOT NULL OR kind = 'restore') ORDER BY id";
     BACKUP_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs WHERE ended IS NULL AND node = ? ORDER BY id";
     /// The oldest `?2` restores for which node `?1` has a replica to fill.
     RESTORE_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
-        FROM backup_jobs j WHERE ended IS NULL AND target IS NOT NULL AND EXISTS (SELECT 1 FROM replicas r \
+        FROM backup_jobs j INDEXED BY backup_jobs_queue \
+        WHERE ended IS NULL AND target IS NOT NULL AND EXISTS (SELECT 1 FROM replicas r \
         WHERE r.volume = j.target AND r.node = ?1 AND r.phase = 'creating') ORDER BY id LIMIT ?2";
-    RESTORE_TARGETS = "SELECT target FROM backup_jobs WHERE ended IS NULL AND target IS NOT NULL";
+    RESTORE_TARGETS = "SELECT target FROM backup_jobs INDEXED BY backup_jobs_queue \
+        WHERE ended IS NULL AND target IS NOT NULL";
     /// Up to `?2` queued jobs after `?1` that wait for no other job. A volume's backups start in order. Only one
     /// job at a time changes its backups in a remote, and none deletes a backup that is being read.
     READY_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
@@ -535,6 +563,27 @@ statements! {
     INSERT_TRANSFER = "INSERT INTO transfers (id, volume, snapshot, is_temporary, tenant) VALUES (?, ?, ?, ?, ?)";
     SET_TRANSFER_CHECKSUM = "UPDATE transfers SET checksum = ? WHERE id = ?";
     DELETE_TRANSFER = "DELETE FROM transfers WHERE id = ?";
+
+    CHANGE_POSITION = "SELECT COALESCE(MAX(seq), 0) FROM volume_changes";
+    CHANGES_SINCE = "SELECT volume FROM volume_changes WHERE seq > ?";
+    OUTLINE_IDS = "SELECT json_group_array(id) FROM (SELECT id FROM volumes \
+        UNION SELECT volume FROM snapshots)";
+    /// `?` is a JSON list of volume ids. The last column lists the replicas of a steady volume, and is NULL for
+    /// any other.
+    OUTLINES = "SELECT i.value, v.id IS NOT NULL, v.epoch, v.config, v.owner, \
+        CASE WHEN v.phase = 'available' AND v.doubt = 0 AND v.retired = 0 AND v.grow_to IS NULL \
+        AND IIF(v.owner IS NULL, a.volume IS NULL, a.purpose = 'user' AND a.detaching = 0) \
+        AND NOT EXISTS (SELECT 1 FROM guests WHERE volume = v.id) \
+        AND NOT EXISTS (SELECT 1 FROM scrubs WHERE volume = v.id AND (phase IN ('running', 'overdue') OR open > 0)) \
+        AND NOT EXISTS (SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase = 'ready' AND ( \
+            EXISTS (SELECT 1 FROM replicas r WHERE r.volume = v.id AND NOT EXISTS ( \
+            SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.node = r.node AND c.pool = r.pool)) \
+            OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND (c.phase <> 'ready' OR NOT EXISTS ( \
+            SELECT 1 FROM replicas r WHERE r.volume = v.id AND r.node = c.node AND r.pool = c.pool))))) \
+        THEN (SELECT IIF(MIN(phase = 'ready' AND in_sync = 1 AND leaving = 0), \
+            json_group_array(json_array(replica, node, milestone)), NULL) FROM replicas WHERE volume = v.id) END \
+        FROM json_each(?) i LEFT JOIN volumes v ON v.id = i.value LEFT JOIN attachments a ON a.volume = v.id \
+        WHERE v.id IS NOT NULL OR EXISTS (SELECT 1 FROM snapshots WHERE volume = i.value)";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";
     COUNT_REPLICAS = "SELECT COUNT(*) FROM replicas";

@@ -24,4 +24,5 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;
+mod volume_index;
 pub mod wait_clock;

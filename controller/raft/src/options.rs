@@ -24,7 +24,7 @@ pub struct Options {
     pub trust: Trust,
     /// Heartbeat and election timing.
     pub timing: Timing,
-    /// A snapshot is taken after this many log entries.
+    /// A snapshot is taken after this many log entries. A large catalogue skips some of these snapshots.
     pub snapshot_every: u64,
     /// Number of entries before the snapshot that are kept in the log, for members that lag only slightly.
     pub keep_entries: u64,

@@ -24,6 +24,11 @@ use crate::type_config::{Body, LogId, Payload, Snapshot, SnapshotMeta, StoredMem
 /// replies.
 const MAX_BATCH_ENTRIES: usize = 512;
 
+/// A snapshot copies and verifies the whole catalogue. Above this size, it is deferred until the log has one
+/// new entry for every [`SNAPSHOT_BYTES_PER_ENTRY`] of the catalogue, so that its cost per entry stays constant.
+const LARGE_CATALOGUE_BYTES: u64 = 16 << 20;
+const SNAPSHOT_BYTES_PER_ENTRY: u64 = 4 << 10;
+
 /// The state machine. It is the only writer of the catalogue.
 #[derive(Debug)]
 pub(crate) struct StateMachine<A> {
@@ -135,6 +140,10 @@ impl<A: Application> StateMachine<A> {
     }
 }
 
+fn is_snapshot_due(catalogue_bytes: u64, new_entries: u64) -> bool {
+    catalogue_bytes <= LARGE_CATALOGUE_BYTES || new_entries >= catalogue_bytes / SNAPSHOT_BYTES_PER_ENTRY
+}
+
 fn check_order(last: Option<LogId>, next: LogId) -> Result<(), io::Error> {
     if last.is_some_and(|last| next.index <= last.index) {
         return Err(corrupt(format!(
@@ -186,6 +195,17 @@ impl<A: Application> RaftStateMachine<TypeConfig> for StateMachine<A> {
         }
     }
 
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        let current = self.snapshots.current().await;
+        if !force && let Some(last) = current.and_then(|snapshot| snapshot.meta.last_log_id) {
+            let bytes = std::fs::metadata(&self.catalogue).map_or(0, |file| file.len());
+            if !is_snapshot_due(bytes, self.applied.index().saturating_sub(last.index)) {
+                return None;
+            }
+        }
+        Some(self.get_snapshot_builder().await)
+    }
+
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             catalogue: self.catalogue.clone(),
@@ -203,5 +223,17 @@ impl<A: Application> RaftStateMachine<TypeConfig> for StateMachine<A> {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         Ok(self.snapshots.current().await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_snapshot_due;
+
+    #[test]
+    fn large_catalogue_is_copied_less_often() {
+        assert!(is_snapshot_due(16 << 20, 1));
+        assert!(!is_snapshot_due(160 << 20, 40_000));
+        assert!(is_snapshot_due(160 << 20, 45_000));
     }
 }

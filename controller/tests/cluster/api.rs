@@ -2,12 +2,12 @@
 //! OpenAPI document.
 
 use reqwest::{Method, StatusCode};
-use stor_api::objects::{Event, NodeKind, Page, Volume};
+use stor_api::objects::{Event, NodeKind, Page, SnapshotSpec, SnapshotsSpec, Volume};
 use stor_api::problem::Problem;
 use tokio_stream::StreamExt;
 
-use crate::controllers::{TEST_TIMEOUT, cluster, node, storage, until};
-use crate::volumes::spec;
+use crate::controllers::{Controller, TEST_TIMEOUT, cluster, node, storage, until};
+use crate::volumes::{on, spec};
 
 #[test]
 fn openapi_document_matches_the_snapshot() {
@@ -201,30 +201,58 @@ async fn lists_are_paginated() {
         ("replicas?node=s1", 5),
         ("replicas?volume=v1", 2),
     ] {
-        let (mut items, mut after, mut pages) = (Vec::new(), String::new(), 0);
-        loop {
-            let separator = if path.contains('?') { '&' } else { '?' };
-            let url = format!("{}/api/v1/{path}{separator}limit=1", controllers[0].url());
-            let url = reqwest::Url::parse_with_params(&url, [("after", &after)]).unwrap();
-            let page = controllers[0].http().get(url).send().await.unwrap();
-            let page: Page<serde_json::Value> = page.json().await.unwrap();
-            assert!(page.items.len() <= 1);
-            items.extend(page.items);
-            pages += 1;
-            match page.next {
-                Some(next) => after = next,
-                None => break,
-            }
+        assert_pages(&controllers[0], path, all).await;
+    }
+    for volume in ["v1", "v3"] {
+        client.attach(volume, &on("s1")).await.unwrap();
+        for name in ["b", "a"] {
+            let snapshots = vec![SnapshotSpec {
+                volume: volume.into(),
+                name: name.into(),
+            }];
+            client
+                .create_snapshots(&SnapshotsSpec { snapshots })
+                .await
+                .unwrap();
         }
-        assert_eq!(items.len(), all, "{path}: {items:?}");
-        assert_eq!(pages, all.max(1), "{path}");
-        let unpaged = controllers[0].get(&format!("/api/v1/{path}")).await;
-        let unpaged: Page<serde_json::Value> = unpaged.json().await.unwrap();
-        assert_eq!(unpaged.items.len(), all, "{path}");
+    }
+    for (path, all) in [
+        ("attachments", 2),
+        ("attachments?node=s1", 2),
+        ("attachments?node=s2", 0),
+        ("snapshots", 4),
+        ("snapshots?volume=v1", 2),
+        ("snapshots?tenant=other", 0),
+    ] {
+        assert_pages(&controllers[0], path, all).await;
     }
     for controller in controllers {
         controller.running.stop().await;
     }
+}
+
+/// Checks that a list has `all` items, in pages of one item and in one page.
+async fn assert_pages(controller: &Controller, path: &str, all: usize) {
+    let (mut items, mut after, mut pages) = (Vec::new(), String::new(), 0);
+    loop {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let url = format!("{}/api/v1/{path}{separator}limit=1", controller.url());
+        let url = reqwest::Url::parse_with_params(&url, [("after", &after)]).unwrap();
+        let page = controller.http().get(url).send().await.unwrap();
+        let page: Page<serde_json::Value> = page.json().await.unwrap();
+        assert!(page.items.len() <= 1);
+        items.extend(page.items);
+        pages += 1;
+        match page.next {
+            Some(next) => after = next,
+            None => break,
+        }
+    }
+    assert_eq!(items.len(), all, "{path}: {items:?}");
+    assert_eq!(pages, all.max(1), "{path}");
+    let unpaged = controller.get(&format!("/api/v1/{path}")).await;
+    let unpaged: Page<serde_json::Value> = unpaged.json().await.unwrap();
+    assert_eq!(unpaged.items.len(), all, "{path}");
 }
 
 /// Reads the next server-sent event from a stream and decodes its data.

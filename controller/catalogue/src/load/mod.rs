@@ -13,7 +13,9 @@ use super::row::{
 use super::sql;
 use crate::feature_version::NEWEST;
 
+pub mod changes;
 mod decode;
+pub mod outline;
 pub mod pool_failure;
 
 use crate::query::{Loading, integer};
@@ -223,16 +225,20 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
         for replica in replicas {
             by_volume.entry(replica.volume).or_default().push(replica);
         }
+        let mut secondaries_of: BTreeMap<VolumeId, Vec<SecondaryRow>> = BTreeMap::new();
+        for secondary in secondaries {
+            secondaries_of
+                .entry(secondary.volume)
+                .or_default()
+                .push(secondary);
+        }
         for volume in &mut volumes {
             for replica in by_volume.remove(&volume.row.volume).unwrap_or_default() {
                 volume.row.replicas.insert(replica.id, replica.member);
                 volume.locations.insert(replica.id, replica.location);
             }
-            let of_volume = secondaries
-                .iter()
-                .filter(|secondary| secondary.volume == volume.row.volume);
-            for secondary in of_volume {
-                let (node, attachment) = (secondary.node.clone(), secondary.attachment.clone());
+            for secondary in secondaries_of.remove(&volume.row.volume).unwrap_or_default() {
+                let (node, attachment) = (secondary.node, secondary.attachment);
                 if secondary.fenced_since == 0 {
                     volume.secondaries.insert(node, attachment);
                 } else {
@@ -243,6 +249,12 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
         }
         Ok(volumes)
     })
+}
+
+/// The volume name with which the key of a listed replica, attachment or snapshot starts. No volume with a
+/// lower name has an item with a higher key.
+pub fn volume_of_key(key: &str) -> &str {
+    key.split(|c| c <= ' ').next().unwrap_or_default()
 }
 
 /// A filter that selects the volumes to load.
@@ -261,10 +273,29 @@ pub enum VolumeFilter<'a> {
     Tenant(&'a str),
     /// Volumes that have a replica on the node or are attached on it.
     Node(&'a str),
-    /// Volumes that have an owner or secondaries.
-    Attached,
-    /// Volumes that have secondaries.
-    Shared,
+    /// Like `Page`, of one tenant's volumes.
+    TenantPage {
+        /// The tenant.
+        tenant: &'a str,
+        /// Only names that sort after this name.
+        after: &'a str,
+        /// Maximum number of volumes.
+        limit: u64,
+    },
+    /// Like `Page`, of the volumes that have an owner or secondaries.
+    AttachedPage {
+        /// Only names that sort after this name.
+        after: &'a str,
+        /// Maximum number of volumes.
+        limit: u64,
+    },
+    /// This many volumes that users have attached, and one volume each of this many nodes on which they have
+    /// attached any. Both are the first by name.
+    FirstInUse(u64),
+    /// Volumes with a secondary that is detaching or fenced, or that has no primary.
+    SecondaryPending,
+    /// Volumes with a running scrub.
+    ScrubRunning,
     /// Detached volumes that were not shut down cleanly, or have a replica that is out of sync or pending
     /// removal.
     NeedsResync,
@@ -301,8 +332,18 @@ pub fn volumes_matching<'a>(
                 .bind(integer(limit)),
             VolumeFilter::Tenant(tenant) => sqlx::query_scalar(sql::VOLUME_IDS_OF).bind(tenant),
             VolumeFilter::Node(node) => sqlx::query_scalar(sql::VOLUME_IDS_ON).bind(node),
-            VolumeFilter::Attached => sqlx::query_scalar(sql::VOLUME_IDS_ATTACHED),
-            VolumeFilter::Shared => sqlx::query_scalar(sql::VOLUME_IDS_SHARED),
+            VolumeFilter::TenantPage { tenant, after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_PAGE_OF)
+                .bind(tenant)
+                .bind(after)
+                .bind(integer(limit)),
+            VolumeFilter::AttachedPage { after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_ATTACHED_PAGE)
+                .bind(after)
+                .bind(integer(limit)),
+            VolumeFilter::FirstInUse(count) => {
+                sqlx::query_scalar(sql::VOLUME_IDS_FIRST_IN_USE).bind(integer(count))
+            }
+            VolumeFilter::SecondaryPending => sqlx::query_scalar(sql::VOLUME_IDS_SECONDARY_PENDING),
+            VolumeFilter::ScrubRunning => sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_RUNNING),
             VolumeFilter::NeedsResync => sqlx::query_scalar(sql::VOLUME_IDS_NEEDING_RESYNC),
             VolumeFilter::SnapshotPending => sqlx::query_scalar(sql::VOLUME_IDS_SNAPSHOT_PENDING),
             VolumeFilter::Scrubbing => sqlx::query_scalar(sql::VOLUME_IDS_SCRUBBING),
@@ -317,6 +358,19 @@ pub fn volumes_matching<'a>(
         let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
         volumes(conn, &ids).await
     })
+}
+
+/// Loads the IDs of the volumes whose scrub may be due at the time `now`, longest due first. `days` is the
+/// interval for volumes whose class sets none. Volumes with a replica on an `excluded` node are left out.
+pub fn scrub_candidates<'a>(
+    conn: &'a mut SqliteConnection,
+    now: &'a str,
+    days: u16,
+    excluded: &[&str],
+) -> Loading<'a, Vec<String>> {
+    let excluded = serde_json::Value::from(excluded).to_string();
+    let query = sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_DUE);
+    Box::pin(query.bind(now).bind(days).bind(excluded).fetch_all(conn))
 }
 
 /// Loads the IDs of all volumes.

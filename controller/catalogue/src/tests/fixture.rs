@@ -59,6 +59,7 @@ impl Catalogue {
                 "a rejected command changed the database"
             );
         }
+        assert_totals_are_exact(&mut self.conn).await;
         self.log.push(command);
         reply
     }
@@ -70,6 +71,48 @@ impl Catalogue {
     pub(crate) async fn desired(&mut self, node: &str) -> u64 {
         load::node(&mut self.conn, node).await.unwrap().unwrap().desired
     }
+}
+
+/// Compares the totals that triggers maintain with a full recomputation.
+pub(crate) async fn assert_totals_are_exact(conn: &mut SqliteConnection) {
+    let differences = "WITH v AS (SELECT *, MAX(size, COALESCE(grow_to, 0)) AS bytes FROM volumes), \
+        exact AS (SELECT r.node, r.pool, COUNT(*), COALESCE(SUM(bytes) FILTER (WHERE r.lost = 0), 0) \
+        FROM replicas r JOIN v ON v.id = r.volume GROUP BY 1, 2 \
+        UNION SELECT 'class', class, COUNT(*), 0 FROM v WHERE class NOTNULL GROUP BY 2 \
+        UNION SELECT 'tenant', tenant, COUNT(*), SUM(bytes) FROM v WHERE tenant NOTNULL GROUP BY 2 \
+        UNION SELECT 'snapshots', tenant, COUNT(*), 0 FROM snapshots WHERE tenant NOTNULL GROUP BY 2 \
+        UNION SELECT 'audit', '', COUNT(*), 0 FROM audit GROUP BY 2), \
+        kept AS (SELECT * FROM pool_totals UNION SELECT * FROM totals) \
+        SELECT * FROM (SELECT * FROM exact EXCEPT SELECT * FROM kept) \
+        UNION SELECT * FROM (SELECT * FROM kept EXCEPT SELECT * FROM exact)";
+    let found: Vec<(String, String, i64, i64)> = sqlx::query_as(differences).fetch_all(conn).await.unwrap();
+    assert_eq!(found, [], "the totals are wrong");
+}
+
+/// Inserts `count` attached volumes of tenant t and class c, each with a snapshot, without commands. The last
+/// was created first.
+pub(crate) async fn insert_volumes(conn: &mut SqliteConnection, count: u32) {
+    let script = format!(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < {count}) \
+        INSERT INTO volumes (id, name, phase, size, epoch, config, owner, clean, clean_before, lineage, \
+        min_in_sync, class, wish, created, revision, tenant) SELECT printf('f0000000-0000-0000-0000-%012d', i), \
+        printf('x%05d', i), 'available', 4096, 1, 0, 'k1', 0, 1, '{nil}', 1, 'c', '{spec}', \
+        strftime('%Y-%m-%dT%H:%M:%fZ', '2026-01-01', -i || ' hours'), 1, 't' FROM n; \
+        INSERT INTO replicas (volume, replica, node, pool, phase, in_sync, joined) SELECT id, column1, column2, \
+        'sp01', 'ready', 1, 0 FROM volumes, (VALUES (0, 's1'), (1, 's2')) WHERE tenant = 't'; \
+        INSERT INTO attachments SELECT id, 'socket', 0, 'user', 0, 0, 0 FROM volumes WHERE tenant = 't'; \
+        INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, created, \
+        revision, tenant) SELECT id, id, name, 'a', size, 'ready', '', id, 1, 1, created, 1, tenant \
+        FROM volumes WHERE tenant = 't'; \
+        INSERT INTO snapshot_copies SELECT volume, replica, node, pool, phase FROM replicas WHERE volume > 'f'; \
+        INSERT INTO audit SELECT NULL, created, '', '', '', '', '' FROM volumes",
+        nil = Uuid::nil(),
+        spec = serde_json::to_string(&volume_spec(4096)).unwrap(),
+    );
+    sqlx::raw_sql(sqlx::AssertSqlSafe(script))
+        .execute(conn)
+        .await
+        .unwrap();
 }
 
 pub(crate) fn node(name: &str, kind: NodeKind) -> Action {

@@ -35,6 +35,7 @@ mod replicas;
 mod resize_cancel;
 mod restores;
 mod rollback;
+mod scale;
 mod schedules;
 mod snapshot_replicas;
 mod snapshots;

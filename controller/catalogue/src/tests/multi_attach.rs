@@ -356,7 +356,7 @@ async fn attached_node_and_volume_cannot_be_deleted() {
     };
     c.run(delete(Some(forced))).await.unwrap();
     assert!(
-        load::volumes_matching(&mut c.conn, load::VolumeFilter::Shared)
+        load::volumes_matching(&mut c.conn, load::VolumeFilter::SecondaryPending)
             .await
             .unwrap()
             .is_empty()

@@ -126,9 +126,12 @@ fn lost(node: &str, replica: u32) -> Action {
 }
 
 async fn is_misplaced(c: &mut Catalogue) -> bool {
-    let found = snapshot::snapshots(&mut c.conn, snapshot::SnapshotFilter::Misplaced)
-        .await
-        .unwrap();
+    let found = snapshot::snapshots(
+        &mut c.conn,
+        snapshot::SnapshotFilter::Misplaced(&[id(1).to_string()]),
+    )
+    .await
+    .unwrap();
     !found.is_empty()
 }
 

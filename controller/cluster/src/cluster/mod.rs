@@ -9,6 +9,7 @@ mod liveness;
 mod pending;
 mod registration_limit;
 mod sessions;
+mod triage;
 
 pub use context::Context;
 pub use followers::Followers;
@@ -17,6 +18,8 @@ pub(crate) use grpc::{error_status, not_leader};
 pub(crate) use liveness::{Liveness, ProbeResult};
 pub use sessions::Sessions;
 pub(crate) use sessions::{Claim, Outgoing};
+pub use triage::Triage;
+pub(crate) use triage::ids;
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -84,6 +87,7 @@ pub struct Cluster {
     pub policy: Policy,
     pub(crate) leases: leases::Leases,
     io_history: Mutex<IoHistory>,
+    volume_index: triage::SharedIndex,
     /// The term and start time of this controller's current leadership.
     leading: Mutex<Option<(u64, Instant)>>,
     /// Cancelled when this controller is asked to shut down.
@@ -181,6 +185,7 @@ impl Cluster {
             policy,
             leases: leases::Leases::default(),
             io_history: Mutex::default(),
+            volume_index: triage::SharedIndex::default(),
             leading: Mutex::default(),
             stopping: CancellationToken::new(),
         }

@@ -1,6 +1,6 @@
 //! The recent I/O rates of each volume. An idle volume uses no memory, and a busy one less than 4 KiB.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use stor_api::objects::{IoReport, IoSample, NamedIo};
 use stor_catalogue::command::Purpose;
@@ -79,6 +79,11 @@ impl IoHistory {
         }
         self.volumes
             .retain(|_, samples| !samples.iter().all(|rates| rates.is_idle()));
+    }
+
+    /// The volumes that have I/O in the newest sample.
+    pub(crate) fn active_volumes(&self) -> BTreeSet<VolumeId> {
+        self.current.keys().map(|(volume, _)| *volume).collect()
     }
 
     /// Builds a report on the volumes in `rows`. With `whole_cluster`, the totals also cover all other

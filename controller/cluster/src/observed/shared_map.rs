@@ -45,6 +45,11 @@ impl<K: Copy + Ord + Hash, V> SharedMap<K, V> {
         self.len() == 0
     }
 
+    /// Whether both are clones of one version of a map.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// All entries.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let entries = self.0.values().flat_map(|shard| shard.iter());

@@ -15,7 +15,18 @@ pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result
     let rows = match (volume, ctx.tenant()) {
         (Some(name), _) => vec![require_volume(&mut view, name).await?],
         (None, Some(tenant)) => load::volumes_matching(view.rows(), VolumeFilter::Tenant(tenant)).await?,
-        (None, None) => load::volumes_matching(view.rows(), VolumeFilter::Attached).await?,
+        (None, None) => {
+            // Idle volumes and nodes are listed by name, so only the first ones can be in the report.
+            let mut rows =
+                load::volumes_matching(view.rows(), VolumeFilter::FirstInUse(limit as u64)).await?;
+            let mut active = ctx.cluster().io_history().active_volumes();
+            for row in &rows {
+                active.remove(&row.row.volume);
+            }
+            let active: Vec<String> = active.iter().map(ToString::to_string).collect();
+            rows.extend(load::volumes(view.rows(), &active).await?);
+            rows
+        }
     };
     let nodes = load::nodes(view.rows()).await?;
     let visible = nodes.iter().filter(|node| view.may_see(node.tenant.as_ref()));

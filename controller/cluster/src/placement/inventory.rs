@@ -21,6 +21,13 @@ pub fn nodes(
     observed: &Observations,
 ) -> Vec<Node> {
     let pools = with_shared_totals(pools.to_vec(), observed);
+    let mut pools_on: BTreeMap<&str, Vec<Pool>> = BTreeMap::new();
+    for row in &pools {
+        pools_on
+            .entry(&row.spec.node)
+            .or_default()
+            .push(pool(row, tenants, observed));
+    }
     let one = |node: &row::Node| Node {
         name: node.name.clone(),
         diskless: node.kind == NodeKind::Diskless,
@@ -33,11 +40,7 @@ pub fn nodes(
         }
         .map(str::to_owned),
         properties: node.properties.clone(),
-        pools: pools
-            .iter()
-            .filter(|pool| pool.spec.node == node.name)
-            .map(|row| pool(row, tenants, observed))
-            .collect(),
+        pools: pools_on.remove(node.name.as_str()).unwrap_or_default(),
     };
     nodes
         .iter()

@@ -37,6 +37,17 @@ const QUEUE_PAGE: u64 = 128;
 /// Minimum time between passes while that many jobs are queued.
 const LONG_QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Why a job has failed.
+#[derive(Debug)]
+enum Failure {
+    /// It failed before it could upload anything.
+    NotStarted(String),
+    /// The remote was unavailable. The upload cannot be deleted now, and the next backup may reuse it.
+    Outage(String),
+    /// Any other cause. A backup's partial upload is deleted.
+    Final(String),
+}
+
 /// The leader's memory between passes. A new leader starts without it and at worst repeats an attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
@@ -76,7 +87,7 @@ impl Dispatcher {
             {
                 Some(job) => {
                     if let Some(result) = upload.result() {
-                        actions.push(finish(conn, &job, result).await?);
+                        actions.push(finish(conn, &job, result.map_err(Failure::Final)).await?);
                     }
                 }
                 None => self.upload = None,
@@ -116,7 +127,7 @@ impl Dispatcher {
                             .entry(job.id)
                             .or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
                         if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
-                            Some(finish(conn, &job, Err(reason)).await?)
+                            Some(finish(conn, &job, Err(Failure::Final(reason))).await?)
                         } else {
                             None
                         }
@@ -155,7 +166,7 @@ impl Dispatcher {
                     actions.push(assign(&job, Some(node)));
                 }
                 Ok(None) => {}
-                Err(reason) => actions.push(finish(conn, &job, Err(reason)).await?),
+                Err(failure) => actions.push(finish(conn, &job, Err(failure)).await?),
             }
         }
         Ok((actions, catalogue_job))
@@ -184,17 +195,10 @@ impl Dispatcher {
                     .insert(node.to_owned(), status.error.clone());
                 return Ok(Some(assign(job, None)));
             }
-            BackupJobState::Failed => {
-                return Ok(Some(Action::FinishBackupJob(Box::new(JobEnd {
-                    id: job.id,
-                    node: job.node.clone(),
-                    result: JobResult::failed(&status.error),
-                    prune: None,
-                    discard: !status.is_temporary,
-                }))));
-            }
+            BackupJobState::Failed if status.is_temporary => Err(Failure::Outage(status.error.clone())),
+            BackupJobState::Failed => Err(Failure::Final(status.error.clone())),
             BackupJobState::Done => serde_json::from_slice(&status.summary)
-                .map_err(|error| format!("node {node} reported an invalid result: {error}")),
+                .map_err(|error| Failure::Final(format!("node {node} reported an invalid result: {error}"))),
         };
         finish(conn, job, result).await.map(Some)
     }
@@ -206,7 +210,7 @@ impl Dispatcher {
         job: &Job,
         observed: &Observations,
         jobs_on: &BTreeMap<String, usize>,
-    ) -> sqlx::Result<Result<Option<String>, String>> {
+    ) -> sqlx::Result<Result<Option<String>, Failure>> {
         let mut nodes = match candidates(conn, job).await? {
             Ok(Some(nodes)) => nodes,
             other => return Ok(other.map(|_| None)),
@@ -219,12 +223,13 @@ impl Dispatcher {
             .iter()
             .any(|node| observed.runs_backups(node) || may_return(node))
         {
-            return Ok(Err(match failed.and_then(BTreeMap::last_key_value) {
-                Some((_, reason)) => reason.clone(),
-                None => {
-                    "the nodes that could run the job are offline, or their satellites are too old".to_owned()
-                }
-            }));
+            return Ok(Err(Failure::Final(
+                match failed.and_then(BTreeMap::last_key_value) {
+                    Some((_, reason)) => reason.clone(),
+                    None => "the nodes that could run the job are offline, or their satellites are too old"
+                        .to_owned(),
+                },
+            )));
         }
         let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
         nodes.retain(|node| observed.runs_backups(node) && load(node) < MAX_JOBS_PER_NODE);
@@ -237,7 +242,7 @@ impl Dispatcher {
 async fn candidates(
     conn: &mut SqliteConnection,
     job: &Job,
-) -> sqlx::Result<Result<Option<Vec<String>>, String>> {
+) -> sqlx::Result<Result<Option<Vec<String>>, Failure>> {
     let Task::Backup(description) = &job.task else {
         let storage = load::nodes(conn)
             .await?
@@ -246,12 +251,15 @@ async fn candidates(
         return Ok(Ok(Some(storage.map(|node| node.name).collect())));
     };
     let Some(snapshot) = snapshot::snapshot(conn, SnapshotId(description.snapshot_id)).await? else {
-        return Ok(Err("the snapshot was deleted".to_owned()));
+        return Ok(Err(Failure::Final("the snapshot was deleted".to_owned())));
     };
     Ok(match snapshot.phase {
         SnapshotPhase::Creating | SnapshotPhase::Taken => Ok(None),
-        SnapshotPhase::Failed => Err(format!("the snapshot failed: {}", snapshot.reason)),
-        SnapshotPhase::Deleting => Err("the snapshot was deleted".to_owned()),
+        SnapshotPhase::Failed => Err(Failure::NotStarted(format!(
+            "the snapshot failed: {}",
+            snapshot.reason
+        ))),
+        SnapshotPhase::Deleting => Err(Failure::Final("the snapshot was deleted".to_owned())),
         SnapshotPhase::Ready => {
             let ready = snapshot
                 .replicas
@@ -315,8 +323,9 @@ fn assign(job: &Job, to: Option<String>) -> Action {
 async fn finish(
     conn: &mut SqliteConnection,
     job: &Job,
-    result: Result<Summary, String>,
+    result: Result<Summary, Failure>,
 ) -> sqlx::Result<Action> {
+    let discard = matches!(result, Err(Failure::Final(_)));
     let (result, prune) = match result {
         Ok(summary) => {
             let result = JobResult {
@@ -326,14 +335,16 @@ async fn finish(
             };
             (result, prune(conn, job, summary).await?)
         }
-        Err(reason) => (JobResult::failed(reason), None),
+        Err(Failure::NotStarted(reason) | Failure::Outage(reason) | Failure::Final(reason)) => {
+            (JobResult::failed(reason), None)
+        }
     };
     Ok(Action::FinishBackupJob(Box::new(JobEnd {
         id: job.id,
         node: job.node.clone(),
         result,
         prune,
-        discard: false,
+        discard,
     })))
 }
 

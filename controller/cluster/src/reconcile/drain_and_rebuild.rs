@@ -56,7 +56,11 @@ pub async fn plan_evacuation(
         volumes.extend(on.into_iter().map(|volume| (volume.name.clone(), volume)));
     }
     let mut classes = BTreeMap::new();
-    for class in volumes.values().filter_map(|volume| volume.spec.class.clone()) {
+    let names: BTreeSet<String> = volumes
+        .values()
+        .filter_map(|volume| volume.spec.class.clone())
+        .collect();
+    for class in names {
         if let Some(found) = load::class(view.rows(), &class).await? {
             classes.insert(class, found.spec);
         }

@@ -5,6 +5,9 @@
 //! Decisions are pure functions of rows and observations (see [`node_reports`] and [`offline_resync`]). Each
 //! becomes a command with its own preconditions, so a deposed leader does no harm. The loop keeps no state
 //! that a new leader cannot rebuild.
+//!
+//! A pass reads only the rows with an unfinished operation, which partial indexes find, so its cost does not
+//! depend on the number of volumes. Work that concerns all volumes is in [`scans`].
 
 pub(crate) mod backups;
 mod catalogue_upload;
@@ -17,20 +20,22 @@ mod failed_pool_tests;
 mod multi_attach;
 mod node_reports;
 mod offline_resync;
+mod pacing;
 mod pending_changes;
 mod rebalance;
 mod recovery;
 mod repair_events;
 mod restores;
+mod scans;
 pub(crate) mod schedules;
-mod scrubs;
+pub(crate) mod scrubs;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transfers;
 mod waits;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,10 +52,10 @@ use tokio::sync::watch;
 use crate::cluster::{Cluster, ClusterError, ReadView};
 use crate::observed::Observations;
 use crate::placement::evacuation;
-use crate::policy::Policy;
 use clones::Clones;
 pub use drain_and_rebuild::{failures, plan_evacuation};
 use offline_resync::OfflineResync;
+use pacing::{Pacing, ScanTimer};
 pub use rebalance::plan_rebalance;
 use repair_events::RepairEvents;
 use snapshots::SnapshotGroups;
@@ -66,8 +71,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(2);
 const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of proposals in one pass. The rest follow in the next pass.
 const MAX_PROPOSALS_PER_PASS: usize = 256;
-/// Interval of the full scans: for missing snapshot replicas, for rebalance planning and for schedules.
-const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval of the checks of transfer leases and schedules.
+const TIMER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the Raft node stops. Does work only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
@@ -77,30 +82,32 @@ pub async fn run(cluster: Arc<Cluster>) {
             return;
         }
         cluster.begin_leading();
-        lead(&cluster, &mut leadership).await;
+        tokio::select! {
+            () = lead(&cluster, &mut leadership) => {}
+            () = scans::run(&cluster) => {}
+        }
+        cluster.discard_volume_index().await;
     }
 }
 
 async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadership>) {
     let (mut applied, mut reports) = (cluster.raft.applied(), cluster.observed.changes());
-    let (mut resync, mut groups, mut scrub_timer) = (
-        OfflineResync::new(cluster.policy.timeouts),
-        SnapshotGroups::default(),
-        scrubs::ScanTimer::default(),
-    );
+    let mut resync = OfflineResync::new(cluster.policy.timeouts);
+    let mut groups = SnapshotGroups::default();
     let mut repair_events = RepairEvents::default();
-    let mut last_full_scan: Option<Instant> = None;
+    let mut last_timer: Option<Instant> = None;
     let mut clones = Clones::default();
     let mut backups = backups::Dispatcher::default();
-    let mut waits = waits::Scanner::default();
+    let mut rebalance_timer = ScanTimer::default();
+    let mut pacing = Pacing::default();
     let mut tick = tokio::time::interval(PASS_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        applied.borrow_and_update();
+        let (index, start) = (*applied.borrow_and_update(), Instant::now());
         reports.borrow_and_update();
         let settled = cluster.grace_period_over();
         let mut pause = DEBOUNCE_DELAY;
-        match actions(cluster, settled, &mut resync, &mut groups, &mut scrub_timer).await {
+        match actions(cluster, settled, &mut resync, &mut groups).await {
             Ok(mut actions) => {
                 actions.extend(repair_events.decide(&cluster.observed.snapshot()));
                 if !actions.is_empty() && !propose(cluster, actions).await {
@@ -122,19 +129,17 @@ async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadershi
             }
             Err(error) => tracing::error!(error = %error, "cannot dispatch the backup jobs"),
         }
-        if let Err(error) = waits.scan_if_due(cluster).await {
-            tracing::error!(error = %error, "the scan for overdue operations failed");
-        }
-        if last_full_scan.is_none_or(|at| at.elapsed() >= FULL_SCAN_INTERVAL) {
-            last_full_scan = Some(Instant::now());
-            match reconcile_snapshot_replicas(cluster).await {
-                Ok(actions) => drop(propose(cluster, actions).await),
-                Err(error) => tracing::error!(error = %error, "cannot reconcile snapshot replicas"),
-            }
-            match rebalance::reconcile(cluster).await {
+        let report_delay = pacing.report_delay(index, start, Instant::now());
+        if let Some(start) = rebalance_timer.start() {
+            let planned = rebalance::reconcile(cluster).await;
+            rebalance_timer.finish(start);
+            match planned {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => tracing::error!(error = %error, "planning the rebalance failed"),
             }
+        }
+        if last_timer.is_none_or(|at| at.elapsed() >= TIMER_INTERVAL) {
+            last_timer = Some(Instant::now());
             match transfers::expire(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => {
@@ -149,10 +154,16 @@ async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadershi
                 }
             }
         }
+        let reported = async {
+            if !report_delay.is_zero() {
+                tokio::time::sleep(report_delay).await;
+            }
+            reports.changed().await
+        };
         let ended = tokio::select! {
             lost = leadership.wait_for(|view| !view.is_self) => { drop(lost); true }
             changed = applied.changed() => changed.is_err(),
-            changed = reports.changed() => changed.is_err(),
+            changed = reported => changed.is_err(),
             _ = tick.tick() => false,
         };
         if ended {
@@ -168,7 +179,6 @@ async fn actions(
     settled: bool,
     resync: &mut OfflineResync,
     groups: &mut SnapshotGroups,
-    scrub_timer: &mut scrubs::ScanTimer,
 ) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
     let moving = load::pending_replicas(view.rows()).await?;
@@ -201,7 +211,11 @@ async fn actions(
     resync.rolled_back = rolled_back.iter().map(|volume| volume.row.volume).collect();
     needing_engine.retain(|volume| !resync.rolled_back.contains(&volume.row.volume));
     needing_engine.extend(rolled_back);
-    let attached = load::volumes_matching(view.rows(), VolumeFilter::Attached).await?;
+    let snapshotted = pending_snapshots
+        .iter()
+        .filter(|one| one.phase != snapshot::SnapshotPhase::Ready);
+    let snapshotted: BTreeSet<String> = snapshotted.map(|one| one.volume.to_string()).collect();
+    let snapshotted = load::volumes(view.rows(), &Vec::from_iter(snapshotted)).await?;
     let mut resyncing = load::volumes_matching(view.rows(), VolumeFilter::Maintenance).await?;
     // No decision may be based on an unverified row.
     detaching.retain(|volume| !volume.unverified);
@@ -213,7 +227,7 @@ async fn actions(
     actions.extend(node_reports::connections(&nodes, &observed, settled));
     let leader_uptime = cluster.time_as_leader();
     actions.extend(node_reports::lost_owners(&detaching, &observed, leader_uptime));
-    let shared = load::volumes_matching(view.rows(), VolumeFilter::Shared).await?;
+    let shared = load::volumes_matching(view.rows(), VolumeFilter::SecondaryPending).await?;
     actions.extend(multi_attach::decide(&shared, &observed, leader_uptime));
     let evacuated = evacuation::nodes(&nodes, &observed, cluster.policy, settled, jiff::Timestamp::now());
     let lost = evacuated
@@ -221,7 +235,7 @@ async fn actions(
         .filter(|evacuated| evacuated.lost)
         .map(|evacuated| evacuated.node.clone());
     resync.lost_nodes = lost.collect();
-    actions.extend(groups.decide(&pending_snapshots, &attached, &observed, Instant::now()));
+    actions.extend(groups.decide(&pending_snapshots, &snapshotted, &observed, Instant::now()));
     let missing = snapshot::SnapshotFilter::Listed(&observed.missing_snapshot_replicas());
     let mut missing = snapshot::snapshots(view.rows(), missing).await?;
     missing.extend(
@@ -252,34 +266,8 @@ async fn actions(
     actions.extend(drain_and_rebuild::actions(
         plan_evacuation(&mut view, &evacuated, &failures).await?,
     ));
-    if settled && scrub_timer.is_due(Instant::now()) {
-        actions.extend(due_scrubs(&mut view, cluster.policy).await?);
-    }
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(recovery_actions(&mut view, &nodes, &observed).await?);
-    Ok(actions)
-}
-
-/// Returns the commands that rebuild missing snapshot replicas and delete surplus ones.
-async fn reconcile_snapshot_replicas(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
-    let mut view = cluster.local_read_view().await?;
-    let uneven = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Misplaced).await?;
-    let ids: BTreeSet<String> = uneven.iter().map(|one| one.volume.to_string()).collect();
-    if ids.is_empty() {
-        return Ok(Vec::new());
-    }
-    let volumes = load::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
-    let mut actions = Vec::new();
-    for action in snapshots::reconcile_replicas(&uneven, &volumes, &view.observations) {
-        // A restore may still need the snapshot replica.
-        if let Action::DropSnapshotReplica { snapshot, .. } = &action
-            && snapshot::count_dependents(view.rows(), *snapshot).await? > 0
-        {
-            continue;
-        }
-        actions.push(action);
-    }
-    actions.truncate(MAX_PROPOSALS_PER_PASS);
     Ok(actions)
 }
 
@@ -287,23 +275,6 @@ async fn reconcile_snapshot_replicas(cluster: &Cluster) -> Result<Vec<Action>, C
 async fn reconcile_schedules(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
     Ok(schedules::decide(view.rows(), jiff::Timestamp::now()).await?)
-}
-
-/// Returns the commands that start due scrubs and abort overdue ones.
-async fn due_scrubs(view: &mut ReadView, policy: Policy) -> Result<Vec<Action>, ClusterError> {
-    let volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
-    let mut classes = BTreeMap::new();
-    for class in load::classes_page(view.rows(), "", u64::from(u32::MAX)).await? {
-        classes.insert(class.spec.name.clone(), class);
-    }
-    let now = jiff::Timestamp::now();
-    Ok(scrubs::decide(
-        &volumes,
-        &classes,
-        &view.observations,
-        policy,
-        now,
-    ))
 }
 
 /// Returns the commands for the recovery after a catalogue restore. Does nothing outside a recovery, because

@@ -5,10 +5,12 @@
 //! others. A scrub requested by a user starts immediately and counts towards the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
+use sqlx::SqliteConnection;
 use stor_catalogue::Action;
+use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Class, Volume, VolumePhase};
 use stor_catalogue::scrub::Scrub;
 use stor_replication::volume_row::SyncState;
@@ -21,27 +23,53 @@ const MAX_SCRUB_DURATION: Duration = Duration::from_hours(14 * 24);
 /// Maximum number of scrubs started in one pass.
 const MAX_SCRUBS_PER_PASS: usize = 16;
 
-/// Interval between scans. Each scan reads all volumes, and scrubs are not urgent.
-const SCAN_INTERVAL: Duration = Duration::from_mins(1);
+/// Number of due volumes that are loaded at a time.
+const BATCH_SIZE: usize = 256;
 
-/// Timer for the leader's next scan.
-#[derive(Debug, Default)]
-pub(super) struct ScanTimer {
-    next: Option<Instant>,
-}
-
-impl ScanTimer {
-    pub(super) fn is_due(&mut self, now: Instant) -> bool {
-        if self.next.is_some_and(|next| now < next) {
-            return false;
+/// Returns what [`decide`] would for all volumes, but loads only those with a running scrub and the first that
+/// are due.
+pub(crate) async fn reconcile(
+    conn: &mut SqliteConnection,
+    observed: &Observations,
+    policy: Policy,
+    now: Timestamp,
+) -> sqlx::Result<Vec<Action>> {
+    let classes = load::classes_page(conn, "", u64::from(u32::MAX)).await?;
+    let classes = classes
+        .into_iter()
+        .map(|class| (class.spec.name.clone(), class))
+        .collect();
+    let mut volumes = load::volumes_matching(conn, VolumeFilter::ScrubRunning).await?;
+    let all_nodes = load::nodes(conn).await?;
+    let offline = all_nodes
+        .iter()
+        .map(|node| node.name.as_str())
+        .filter(|node| observed.node(node).is_none());
+    let busy = volumes
+        .iter()
+        .filter(|volume| can_scrub(volume, observed))
+        .flat_map(nodes);
+    let excluded: Vec<&str> = offline.chain(busy).collect();
+    let due = load::scrub_candidates(conn, &now.to_string(), policy.scrub_days, &excluded).await?;
+    let mut actions = decide(&volumes, &classes, observed, policy, now);
+    for ids in due.chunks(BATCH_SIZE) {
+        if actions.len() >= MAX_SCRUBS_PER_PASS {
+            break;
         }
-        self.next = Some(now + SCAN_INTERVAL);
-        true
+        volumes.extend(load::volumes(conn, ids).await?);
+        actions = decide(&volumes, &classes, observed, policy, now);
+        let starts = |name: &String| {
+            actions
+                .iter()
+                .any(|action| matches!(action, Action::StartScrub { volume, .. } if volume == name))
+        };
+        volumes.retain(|volume| is_running(volume) || starts(&volume.name));
     }
+    Ok(actions)
 }
 
 /// Returns the commands that start and abort scrubs.
-pub(super) fn decide(
+pub(crate) fn decide(
     volumes: &[Volume],
     classes: &BTreeMap<String, Class>,
     observed: &Observations,

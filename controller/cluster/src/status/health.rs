@@ -42,13 +42,15 @@ pub struct StatusInputs<'a> {
     pub nodes: &'a [Node],
     /// All pools of all nodes, as API objects.
     pub pools: &'a [Pool],
-    /// The catalogue rows of all volumes.
+    /// The catalogue rows of the volumes that may need attention.
     pub rows: &'a [row::Volume],
+    /// The number of other volumes. They are healthy and have no work in progress.
+    pub quiet_volumes: u64,
     /// The API objects for `rows`, in the same order.
     pub volumes: &'a [Volume],
     /// Replicas that still have to be removed from their nodes.
     pub tombstones: &'a [Tombstone],
-    /// The catalogue rows of all snapshots.
+    /// The catalogue rows of the snapshots that may need attention.
     pub snapshots: &'a [Snapshot],
     /// All snapshot schedules, as API objects.
     pub schedules: &'a [Schedule],
@@ -108,7 +110,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         controllers: inputs.controllers,
         nodes: summary::count_nodes(inputs.nodes),
         pools: summary::sum_pools(inputs.pools),
-        volumes: summary::count_volumes(inputs.volumes),
+        volumes: summary::count_volumes(inputs.volumes, inputs.quiet_volumes),
         work: summary::work(inputs.rows, inputs.volumes),
     }
 }

@@ -87,6 +87,8 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
 
 /// Checks for ready snapshots that are unreachable or have fewer replicas than their volume.
 pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
+    let volumes: std::collections::BTreeMap<_, _> =
+        volumes.iter().map(|volume| (volume.row.volume, volume)).collect();
     let mut checks = Vec::new();
     for one in all.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
         let object = format!("snapshot/{}", one.full_name());
@@ -113,8 +115,7 @@ pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], observed: &Obser
             ));
             continue;
         }
-        let volume = volumes.iter().find(|volume| volume.row.volume == one.volume);
-        let (held, wanted) = replica_counts(one, volume);
+        let (held, wanted) = replica_counts(one, volumes.get(&one.volume).copied());
         if held < wanted {
             let error = rebuild_error(one, observed);
             let remedy = if error.is_some() {

@@ -66,8 +66,11 @@ pub fn volume_state_name(state: VolumeState) -> &'static str {
     }
 }
 
-pub(super) fn count_volumes(volumes: &[Volume]) -> BTreeMap<String, u64> {
+pub(super) fn count_volumes(volumes: &[Volume], quiet: u64) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
+    if quiet > 0 {
+        counts.insert(volume_state_name(VolumeState::Healthy).to_owned(), quiet);
+    }
     for volume in volumes {
         let word = volume_state_name(volume.state);
         *counts.entry(word.to_owned()).or_insert(0) += 1;

@@ -229,6 +229,7 @@ fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controlle
         pools: &pools,
         rows: std::slice::from_ref(row),
         volumes: &[super::volume(row, observed)],
+        quiet_volumes: 0,
         tombstones: &[],
         snapshots: &[],
         schedules: &[],

@@ -137,6 +137,7 @@ async fn backup_moves_when_its_node_is_silent_and_fails_when_all_are_gone() {
         )
         .await;
         assert_eq!(job(&mut c, JOB).await.result.is_some(), has_ended);
+        assert_eq!(is_upload_discarded(&mut c).await, has_ended);
     }
     c.run(delete).await.unwrap();
 }
@@ -153,6 +154,14 @@ async fn local_failure_is_tried_once_on_each_node() {
         job(&mut c, JOB).await.result.unwrap().error.unwrap(),
         "disk error"
     );
+    assert!(is_upload_discarded(&mut c).await);
+}
+
+async fn is_upload_discarded(c: &mut Catalogue) -> bool {
+    let queued = backup::ready_jobs(&mut c.conn, "", 10).await.unwrap();
+    queued
+        .iter()
+        .any(|job| matches!(&job.task, Task::Delete(deletion) if deletion.only_unfinished))
 }
 
 fn restore() -> Action {

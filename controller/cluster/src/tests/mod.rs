@@ -16,6 +16,7 @@ mod fixture;
 mod replica_count;
 mod rollback;
 mod schedules;
+mod volume_index;
 
 use std::collections::BTreeMap;
 

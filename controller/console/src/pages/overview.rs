@@ -1,12 +1,11 @@
 //! The overview: health, I/O, capacity, running work and recent events.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, VolumeState};
+use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, Volume, VolumeState};
 
 use super::{logs, settings};
 use crate::actions::button;
@@ -23,36 +22,21 @@ const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn page(State(console): State<Console>, session: Session) -> Response {
     let content = match &session.identity.tenant {
-        None => cluster(&console, &session).await,
+        None => cluster(&session).await,
         Some(tenant) => of_tenant(&console, &session, tenant).await,
     };
     session.page("Overview", content)
 }
 
-async fn cluster(console: &Console, session: &Session) -> api::Result<Markup> {
+async fn cluster(session: &Session) -> api::Result<Markup> {
     let status: Status = session.api.get("/status").await?;
     // The health is shown even if the rest is slow or fails, which is most likely during an outage.
     let io_path = format!("/io?limit={ROWS}");
-    // The status names the work, and only the volumes have its progress.
-    let (index, api, has_work) = (
-        Arc::clone(&console.volumes),
-        session.api.clone(),
-        !status.work.is_empty(),
-    );
-    // A separate task, so that a slow load still fills the index for the next refresh.
-    let progress = tokio::spawn(async move {
-        if has_work {
-            index.get(&api, None, false).await.ok()
-        } else {
-            None
-        }
-    });
     let (io, events, volumes) = tokio::join!(
         within_limit(session.api.get::<IoReport>(&io_path)),
         within_limit(logs::recent_events(session, "", ROWS)),
-        tokio::time::timeout(PART_TIMEOUT, progress),
+        tokio::time::timeout(PART_TIMEOUT, volumes_in_progress(session, &status.work)),
     );
-    let volumes = volumes.ok().and_then(Result::ok).flatten();
     let (tone, summary) = match status.health {
         Health::Ok => ("good", "The cluster is healthy"),
         Health::Warn => ("warn", "The cluster needs attention"),
@@ -85,9 +69,25 @@ async fn cluster(console: &Console, session: &Session) -> api::Result<Markup> {
             (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
             @if let Ok(io) = &io { (busiest(io)) }
         }
-        (card("Running work", "", work(&status.work, volumes.as_deref().unwrap_or_default())))
+        (card("Running work", "", work(&status.work, &volumes.unwrap_or_default())))
         (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
     })
+}
+
+/// The first volumes for which the status reports a resync or a scrub. Its lines for these have the form
+/// `volume NAME: … 12.5 % …`.
+async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary> {
+    let with_progress = work.iter().filter(|line| line.contains(" % "));
+    let mut names: Vec<&str> = with_progress
+        .filter_map(|line| Some(line.strip_prefix("volume ")?.split_once(':')?.0))
+        .collect();
+    names.dedup();
+    let mut volumes = Vec::new();
+    for name in names.into_iter().take(ROWS) {
+        let path = format!("/volumes/{}", api::encode(name));
+        volumes.extend(session.api.get::<Volume>(&path).await.ok().map(Summary::from));
+    }
+    volumes
 }
 
 async fn within_limit<T>(part: impl Future<Output = api::Result<T>>) -> api::Result<T> {

@@ -96,7 +96,9 @@ impl SnapshotStore {
         }
         let path = self.dir.join(file_name(meta.last_log_id.as_ref()));
         if temp_path.parent() == Some(self.dir.as_path()) {
-            File::open(temp_path)?.sync_all()?;
+            // A large file takes seconds, which must not delay the heartbeats on this runtime.
+            let file = File::open(temp_path)?;
+            tokio::task::spawn_blocking(move || file.sync_all()).await??;
             std::fs::rename(temp_path, &path)?;
         } else {
             let copy = self.temp_path("copied");

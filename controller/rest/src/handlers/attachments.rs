@@ -7,16 +7,16 @@ use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{Attach, Probe, Purpose, SecondaryChange};
-use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::row::{Node, Volume, VolumePhase};
-use stor_catalogue::{Action, Outcome, Rejected};
+use stor_catalogue::{Action, Outcome, Rejected, load};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery;
 use stor_cluster::status;
 use stor_replication::volume_row::Rejection;
 
+use super::volume_items::Items;
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::{ATTACHED, Failure};
 use crate::response::{HandlerResult, created, no_content, object, paginate, plan};
@@ -47,18 +47,13 @@ pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let mut view = ctx.read_view().await?;
-    let rows = match &list.volume {
-        Some(volume) => vec![require_volume(&mut view, volume).await?],
-        None => load::volumes_matching(view.rows(), VolumeFilter::Attached).await?,
+    let attachments = Items {
+        of: status::user_attachments,
+        key,
+        node: |attachment| &attachment.node,
+        needs_attachment: true,
     };
-    let mut attachments: Vec<Attachment> = rows
-        .iter()
-        .filter(|row| view.may_see(row.spec.tenant.as_ref()))
-        .flat_map(|row| status::user_attachments(row, &view.observations))
-        .collect();
-    attachments.retain(|attachment| list.node.as_ref().is_none_or(|node| *node == attachment.node));
-    Ok(paginate(attachments, &list, key))
+    attachments.list(&ctx, &list).await
 }
 
 fn key(attachment: &Attachment) -> String {

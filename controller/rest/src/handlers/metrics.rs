@@ -50,10 +50,11 @@ async fn public_page(proxy: &LeaderProxy) -> Result<String, Failure> {
     let mut text = cluster::of_controller(cluster, proxy.response_counts.counts()).await?;
     let is_leader = cluster.raft.leadership().borrow().is_self && cluster.raft.has_live_leader();
     // A leader that has lost its majority exports no cluster state: it would contradict the new leader.
-    if is_leader && let Ok(mut view) = cluster.read_view().await {
-        let (status, volumes) = summarize(cluster, &mut view).await?;
-        let schedules = super::schedules::summaries(&mut view).await?;
-        text.push_str(&cluster::of_leader(view, &status, &volumes, &schedules).await?);
+    if is_leader && let Ok(view) = cluster.read_view().await {
+        let mut triage = cluster.triage(view).await?;
+        let (status, volumes) = summarize(cluster, &mut triage).await?;
+        let schedules = super::schedules::summaries(&mut triage.view).await?;
+        text.push_str(&cluster::of_leader(triage.view, &status, &volumes, &schedules).await?);
     }
     Ok(text)
 }

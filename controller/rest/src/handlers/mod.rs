@@ -36,6 +36,7 @@ mod tokens;
 mod transfers;
 mod volume_backups;
 mod volume_delete;
+mod volume_items;
 mod volume_rekey;
 mod volume_update;
 mod volumes;

@@ -1,6 +1,6 @@
 //! Handlers for snapshots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Extension;
 use axum::Json;
@@ -23,12 +23,13 @@ use uuid::Uuid;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, paginate, plan};
+use crate::response::{HandlerResult, change, created, no_content, object, page, plan};
 
 async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
     let volumes = load::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
-    let volume_of = |row: &snapshot::Snapshot| volumes.iter().find(|volume| volume.row.volume == row.volume);
+    let volumes: BTreeMap<_, _> = volumes.iter().map(|volume| (volume.row.volume, volume)).collect();
+    let volume_of = |row: &snapshot::Snapshot| volumes.get(&row.volume).copied();
     Ok(rows
         .iter()
         .map(|row| status::snapshot(row, volume_of(row), &view.observations))
@@ -44,23 +45,20 @@ pub(super) async fn list(
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let which = list
-        .volume
-        .as_deref()
-        .map_or(SnapshotFilter::All, SnapshotFilter::VolumeName);
+    let which = SnapshotFilter::Page {
+        after: &list.after,
+        limit: list.limit() + 1,
+        volume: list.volume.as_deref(),
+        tenant: ctx.tenant().or(list.tenant.as_deref()),
+        node: list.node.as_deref(),
+    };
     let mut rows = snapshot::snapshots(view.rows(), which).await?;
-    let key = |row: &snapshot::Snapshot| format!("{} {:020} {}", row.volume_name, row.queued, row.id);
-    rows.sort_by_key(key);
-    rows.retain(|row| {
-        view.may_see(row.tenant.as_ref()) && (list.tenant.is_none() || row.tenant == list.tenant)
-    });
-    let node = list.node.as_ref();
-    rows.retain(|row| node.is_none_or(|node| row.replicas.values().any(|copy| copy.node == *node)));
-    let keys: Vec<(String, String)> = rows.iter().map(|row| (row.id.to_string(), key(row))).collect();
+    rows.retain(|row| list.tenant.is_none() || row.tenant == list.tenant);
+    rows.sort_by_cached_key(snapshot::Snapshot::list_key);
     let items = to_api(&mut view, &rows).await?;
-    Ok(paginate(items, &list, |item: &Snapshot| {
-        let entry = keys.iter().find(|(id, _)| *id == item.id);
-        entry.map(|(_, key)| key.clone()).unwrap_or_default()
+    Ok(page(items, &list, |item: &Snapshot| {
+        let row = rows.iter().rfind(|row| row.id.to_string() == item.id);
+        row.map(snapshot::Snapshot::list_key).unwrap_or_default()
     }))
 }
 

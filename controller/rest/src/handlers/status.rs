@@ -7,7 +7,7 @@ use stor_api::problem::Problem;
 use stor_catalogue::command::EvacuationMode;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::snapshot;
-use stor_cluster::cluster::{Cluster, Context, ReadView};
+use stor_cluster::cluster::{Cluster, Context, Triage};
 use stor_cluster::placement::evacuation;
 use stor_cluster::security::ca_rotation;
 use stor_cluster::{reconcile, status};
@@ -21,26 +21,28 @@ use crate::response::{HandlerResult, paginate};
 #[utoipa::path(get, path = "/api/v1/status", operation_id = "controllers_status", tag = "cluster",
     responses((status = 200, body = Status), (status = "default", body = Problem)))]
 pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
-    let mut view = ctx.read_view().await?;
-    let (status, _) = summarize(ctx.cluster(), &mut view).await?;
+    let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
+    let (status, _) = summarize(ctx.cluster(), &mut triage).await?;
     Ok(Json(status).into_response())
 }
 
-/// Builds the status of the whole cluster. Also returns the volumes from which it was built.
+/// Builds the status of the whole cluster. Also returns the volumes that may need attention.
 pub(super) async fn summarize(
     cluster: &Cluster,
-    view: &mut ReadView,
+    triage: &mut Triage,
 ) -> Result<(Status, Vec<Volume>), Failure> {
+    let view = &mut triage.view;
     let cluster_id = load::cluster_id(view.rows())
         .await?
         .map(|id| id.to_string())
         .unwrap_or_default();
     let nodes = load::nodes(view.rows()).await?;
     let pools = load::pools(view.rows()).await?;
-    let rows = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let rows = load::volumes(view.rows(), &triage.notable).await?;
     let timeline = load::timeline(view.rows()).await?;
     let tombstones = load::tombstones(view.rows(), None).await?;
-    let snapshots = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::All).await?;
+    let snapshots =
+        snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
     let schedules = super::schedules::summaries(view).await?;
     let leaving = nodes.iter().filter_map(|node| {
         let lost = node.evacuation? == EvacuationMode::Lost;
@@ -65,6 +67,7 @@ pub(super) async fn summarize(
             .map(|row| status::pool(row, observed))
             .collect::<Vec<_>>(),
         rows: &rows,
+        quiet_volumes: triage.volumes.saturating_sub(rows.len() as u64),
         volumes: &volumes,
         tombstones: &tombstones
             .iter()

@@ -11,6 +11,7 @@ use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::operations::{Done, volume_create};
 use stor_cluster::status;
 
+use super::volume_items::Items;
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::response::{HandlerResult, created, object, page, paginate, plan};
 
@@ -25,13 +26,8 @@ pub(super) async fn list(
     let mut view = ctx.read_view().await?;
     let name = |volume: &VolumeDetails| volume.name.clone();
     let tenant = ctx.tenant().map(str::to_owned).or_else(|| list.tenant.clone());
-    if list.node.is_some() || tenant.is_some() {
-        let which = match (&list.node, &tenant) {
-            (Some(node), _) => VolumeFilter::Node(node),
-            (None, Some(tenant)) => VolumeFilter::Tenant(tenant),
-            (None, None) => VolumeFilter::All,
-        };
-        let mut rows = load::volumes_matching(view.rows(), which).await?;
+    if let Some(node) = &list.node {
+        let mut rows = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
         rows.retain(|row| tenant.is_none() || row.spec.tenant == tenant);
         return Ok(paginate(
             rows.iter()
@@ -41,9 +37,10 @@ pub(super) async fn list(
             name,
         ));
     }
-    let which = VolumeFilter::Page {
-        after: &list.after,
-        limit: list.limit() + 1,
+    let (after, limit) = (list.after.as_str(), list.limit() + 1);
+    let which = match &tenant {
+        Some(tenant) => VolumeFilter::TenantPage { tenant, after, limit },
+        None => VolumeFilter::Page { after, limit },
     };
     let rows = load::volumes_matching(view.rows(), which).await?;
     Ok(page(
@@ -121,20 +118,13 @@ pub(super) async fn replicas(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let mut view = ctx.read_view().await?;
-    let rows = match (&list.volume, &list.node) {
-        (Some(volume), _) => vec![require_volume(&mut view, volume).await?],
-        (None, Some(node)) => load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?,
-        (None, None) => load::volumes_matching(view.rows(), VolumeFilter::All).await?,
+    let replicas = Items {
+        of: status::replicas,
+        key: replica_key,
+        node: |replica| &replica.node,
+        needs_attachment: false,
     };
-    let mut replicas: Vec<Replica> = rows
-        .iter()
-        .filter(|row| view.may_see(row.spec.tenant.as_ref()))
-        .flat_map(|row| status::replicas(row, &view.observations))
-        .collect();
-    replicas.retain(|replica| list.node.as_ref().is_none_or(|node| *node == replica.node));
-    replicas.sort_by_key(replica_key);
-    Ok(paginate(replicas, &list, replica_key))
+    replicas.list(&ctx, &list).await
 }
 
 /// Create a volume.

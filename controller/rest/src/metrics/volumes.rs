@@ -66,8 +66,8 @@ pub(super) fn resync_remaining(volume: &Volume) -> u64 {
 /// Returns the page for the caller. Cancel-safe.
 pub(crate) async fn page(ctx: &Context) -> Result<String, ClusterError> {
     let mut view = ctx.read_view().await?;
-    let mut rows = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
-    rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
+    let which = ctx.tenant().map_or(VolumeFilter::All, VolumeFilter::Tenant);
+    let rows = load::volumes_matching(view.rows(), which).await?;
     let mut nodes = load::nodes(view.rows()).await?;
     nodes.retain(|row| view.may_see(row.tenant.as_ref()));
     let observed = view.end();

@@ -65,6 +65,7 @@ fn blocked_drain_reports_what_blocks_it() {
             pools: &[],
             rows: &[],
             volumes: &[],
+            quiet_volumes: 0,
             tombstones: &[],
             snapshots: std::slice::from_ref(&snapshot),
             schedules: &[],

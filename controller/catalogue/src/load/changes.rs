@@ -1,0 +1,38 @@
+//! The log of changed volumes, which lets the leader keep derived state current without reading every volume.
+//!
+//! Triggers write the log in the transaction that applies a command. They cover a volume's row, replicas,
+//! attachments, scrub, snapshots and snapshot replicas, but not tombstones, transfers or backup jobs. The log
+//! keeps the last 32,768 changes.
+//!
+//! A position is valid only on the controller that returned it, and only until that installs a Raft snapshot.
+//! Discard it when the leader changes.
+
+use std::collections::BTreeSet;
+
+use sqlx::SqliteConnection;
+use stor_replication::ids::VolumeId;
+
+use crate::query::{Loading, integer, uuid};
+use crate::sql;
+
+/// The position of the newest change.
+pub fn position(conn: &mut SqliteConnection) -> Loading<'_, u64> {
+    Box::pin(sqlx::query_scalar(sql::CHANGE_POSITION).fetch_one(conn))
+}
+
+/// The volumes that were created, changed or deleted after position `after`, and the new position. Returns
+/// `None` if the log does not cover `after`: the caller must then read everything again.
+pub fn since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Option<(BTreeSet<VolumeId>, u64)>> {
+    Box::pin(async move {
+        let newest = position(conn).await?;
+        let rows = sqlx::query(sql::CHANGES_SINCE)
+            .bind(integer(after))
+            .fetch_all(conn)
+            .await?;
+        if newest.checked_sub(after) != Some(rows.len() as u64) {
+            return Ok(None);
+        }
+        let ids = rows.iter().map(|row| uuid(row, "volume").map(VolumeId));
+        Ok(Some((ids.collect::<Result<_, _>>()?, newest)))
+    })
+}
