@@ -45,7 +45,7 @@ def in_parallel(stor: Cluster, items: Sequence[int], request: Callable[[Api, int
         def is_done() -> bool:
             return cancelled.is_set() or despite_overload(lambda: request(api, item))
 
-        process.wait_for("a request to succeed", is_done, RETRY_TIMEOUT, 0.05)
+        process.wait_for("a request to succeed", is_done, RETRY_TIMEOUT, 0.5)
 
     def work(first: int) -> None:
         with closing(Api(socket)) as api:
