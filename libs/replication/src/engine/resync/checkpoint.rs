@@ -129,6 +129,12 @@ impl<P: Payload> Engine<P> {
             .into_iter()
             .filter(|region| !self.has_pending_write((*region).into()) || mutation!(StalledCalledClean))
             .collect();
+        // The engine tracks the target's remaining dirty regions one by one after the join.
+        if let Some(resync) = self.resync_mut(target) {
+            for region in &clean {
+                resync.regions.clear((*region).into());
+            }
+        }
         for regions in clean.chunks(MAX_CONTROL as usize / 4) {
             let message = Message {
                 body: Body::Bytes(regions.iter().flat_map(|region| region.to_le_bytes()).collect()),
