@@ -10,6 +10,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::rc::Rc;
+use std::time::Duration;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
@@ -25,6 +26,12 @@ const SIZE_CLASSES: usize = 13;
 
 /// Default limit on the bytes that a pool caches, across all size classes.
 const DEFAULT_CACHE_LIMIT: usize = 1 << 20;
+
+/// Limit on the bytes that the pool of an event loop caches: twice what an engine admits from its clients.
+const EVENT_LOOP_CACHE_LIMIT: usize = 64 << 20;
+
+/// [`BufPool::trim`] frees the buffers that were not needed for this long.
+const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A heap buffer aligned to [`ALIGN`] with a fixed capacity and a length.
 pub struct Buf {
@@ -149,6 +156,12 @@ impl BufPool {
         Self::with_limit(DEFAULT_CACHE_LIMIT)
     }
 
+    /// Creates a pool that follows the load of an event loop, which must call [`BufPool::trim`] regularly.
+    /// Mapping a new buffer for each large request would cost more than encrypting it.
+    pub fn for_event_loop() -> Self {
+        Self::with_limit(EVENT_LOOP_CACHE_LIMIT)
+    }
+
     /// Creates a pool that caches at most `bytes` of unused buffers.
     pub fn with_limit(bytes: usize) -> Self {
         Self {
@@ -179,6 +192,21 @@ impl BufPool {
         let mut buf = self.take(bytes.len());
         buf.copy_from_slice(bytes);
         buf
+    }
+
+    /// Frees the cached buffers that the recent load did not need. `now` is from any monotonic clock. Cheap
+    /// enough to call in every iteration of an event loop.
+    pub fn trim(&self, now: Duration) {
+        let lists = &mut *self.cache.free_lists.borrow_mut();
+        if now < lists.trim_at {
+            return;
+        }
+        lists.trim_at = now + TRIM_INTERVAL;
+        for list in &mut lists.classes {
+            let freed: usize = list.buffers.drain(..list.unused).map(|memory| memory.size).sum();
+            lists.bytes -= freed;
+            list.unused = list.buffers.len();
+        }
     }
 
     /// Returns the number of bytes currently cached for reuse.
@@ -217,13 +245,24 @@ struct BufCache {
 #[derive(Default)]
 struct FreeLists {
     bytes: usize,
-    classes: [Vec<Memory>; SIZE_CLASSES],
+    classes: [FreeList; SIZE_CLASSES],
+    trim_at: Duration,
+}
+
+/// The cached buffers of one size class. The most recently used one is last, and is reused first.
+#[derive(Default)]
+struct FreeList {
+    buffers: Vec<Memory>,
+    /// The number of buffers at the front that were not taken since the last trim.
+    unused: usize,
 }
 
 impl BufCache {
     fn get(&self, class: usize) -> Option<Memory> {
         let mut lists = self.free_lists.borrow_mut();
-        let memory = lists.classes.get_mut(class)?.pop()?;
+        let list = lists.classes.get_mut(class)?;
+        let memory = list.buffers.pop()?;
+        list.unused = list.unused.min(list.buffers.len());
         lists.bytes -= memory.size;
         Some(memory)
     }
@@ -238,7 +277,7 @@ impl BufCache {
             return;
         };
         let size = memory.size;
-        list.push(std::mem::replace(memory, Memory::NONE));
+        list.buffers.push(std::mem::replace(memory, Memory::NONE));
         lists.bytes += size;
     }
 }
@@ -324,6 +363,24 @@ mod tests {
         let large = pool.take((32 << 20) + 1);
         assert_eq!(large.capacity() % ALIGN, 0);
         assert_eq!(large.last(), Some(&0));
+    }
+
+    #[test]
+    fn cache_follows_the_load() {
+        let (pool, size) = (BufPool::for_event_loop(), 128 << 10);
+        let mut now = Duration::ZERO;
+        let mut cached_after = |in_use: usize| {
+            drop((0..in_use).map(|_| pool.take(size)).collect::<Vec<_>>());
+            // A second trim within the interval changes nothing.
+            pool.trim(now);
+            pool.trim(now + TRIM_INTERVAL / 2);
+            now += TRIM_INTERVAL;
+            pool.cached_bytes() / size
+        };
+        assert_eq!(
+            [100, 100, 30, 40, 0].map(&mut cached_after),
+            [100, 100, 30, 40, 0]
+        );
     }
 
     #[test]

@@ -8,6 +8,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -16,6 +17,22 @@ use crate::common::{on_both_backends, pattern};
 use nix::libc::{EBADF, EBUSY, ECANCELED, ECONNREFUSED, EINVAL, ENOBUFS};
 use stor_device::reactor::MAX_OPS;
 use stor_device::{BackendChoice, Buf, Outcome, Reactor, Segment, Shared};
+
+#[test]
+fn recv_now_takes_what_has_arrived_and_never_waits() {
+    on_both_backends(|d| {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let fd = d.reactor.register(ours.into()).unwrap();
+        let mut buf = [0; 4];
+        assert_eq!(d.reactor.recv_now(fd, &mut buf), 0);
+        theirs.write_all(b"abcdef").unwrap();
+        assert_eq!((d.reactor.recv_now(fd, &mut buf), &buf), (4, b"abcd"));
+        assert_eq!(d.receive(fd, 2), b"ef");
+        assert_eq!(d.reactor.recv_now(fd, &mut buf), 0);
+        theirs.write_all(b"g").unwrap();
+        assert_eq!(d.receive(fd, 1), b"g");
+    });
+}
 
 #[test]
 fn echo_of_many_segments_preserves_byte_order() {
@@ -248,7 +265,7 @@ fn thousand_concurrent_operations_each_complete_once() {
     on_both_backends(|d| {
         let mut pairs = Vec::new();
         for _ in 0..500 {
-            let (one, two) = std::os::unix::net::UnixStream::pair().unwrap();
+            let (one, two) = UnixStream::pair().unwrap();
             pairs.push((
                 d.reactor.register(one.into()).unwrap(),
                 d.reactor.register(two.into()).unwrap(),

@@ -33,6 +33,7 @@ use self::frames::{Frames, Partial};
 pub(crate) use self::handover::Detached;
 use self::tls::{DecryptError, Tls, TlsError};
 use crate::payload::Data;
+use crate::receive_batch::ReceiveBatch;
 
 /// Size of one receive. Holds seven 4 KiB writes, and more than one TLS record.
 const INBOX_SIZE: usize = 32 << 10;
@@ -159,8 +160,8 @@ impl Channel {
         self.frames.features
     }
 
-    /// Handles a completed receive: appends the decoded messages and submits the next receive. There may be
-    /// data to send afterwards.
+    /// Handles a completed receive: appends the decoded messages, with those that have arrived since, and
+    /// submits the next receive. There may be data to send afterwards.
     pub(crate) fn received(
         &mut self,
         completion: Completion,
@@ -168,9 +169,23 @@ impl Channel {
         pool: &BufPool,
         messages: &mut Messages,
     ) -> Result<(), ChannelError> {
-        let inbox = self.decode(completion, reactor, pool, messages)?;
-        self.receive_next(inbox, reactor, pool);
-        Ok(())
+        let (mut buf, mut count) = received_bytes(completion)?;
+        let mut batch = ReceiveBatch::default();
+        loop {
+            let was_full = self.receive_offset() + count == buf.len();
+            let inbox = self.decode_bytes(buf, count, reactor, pool, messages)?;
+            buf = self.next_buffer(inbox, pool);
+            let from = self.receive_offset();
+            count = if batch.continues(count, messages.len()) && was_full {
+                reactor.recv_now(self.fd, buf.get_mut(from..).unwrap_or_default())
+            } else {
+                0
+            };
+            if count == 0 {
+                reactor.recv(self.fd, buf, from, self.recv_token);
+                return Ok(());
+            }
+        }
     }
 
     /// Like [`Channel::received`], but submits no receive. Returns the inbox, for [`Channel::receive_next`] or
@@ -182,9 +197,19 @@ impl Channel {
         pool: &BufPool,
         messages: &mut Messages,
     ) -> Result<Buf, ChannelError> {
-        let (Outcome::Count(count @ 1..), Some(mut buf)) = (completion.result?, completion.buf) else {
-            return Err(ChannelError::Closed);
-        };
+        let (buf, count) = received_bytes(completion)?;
+        self.decode_bytes(buf, count, reactor, pool, messages)
+    }
+
+    /// Decodes `count` new bytes in `buf`, and returns the inbox.
+    fn decode_bytes(
+        &mut self,
+        mut buf: Buf,
+        count: usize,
+        reactor: &mut Reactor,
+        pool: &BufPool,
+        messages: &mut Messages,
+    ) -> Result<Buf, ChannelError> {
         if let Some((inbox, partial)) = self.direct.take() {
             self.frames.received(partial, count, buf, messages)?;
             buf = inbox;
@@ -208,18 +233,28 @@ impl Channel {
         Ok(buf)
     }
 
-    /// Submits the next receive. `buf` is the inbox that [`Channel::decode`] returned.
-    pub(crate) fn receive_next(&mut self, buf: Buf, reactor: &mut Reactor, pool: &BufPool) {
+    /// Submits the next receive. `inbox` is the result of [`Channel::decode`].
+    pub(crate) fn receive_next(&mut self, inbox: Buf, reactor: &mut Reactor, pool: &BufPool) {
+        let buf = self.next_buffer(inbox, pool);
+        reactor.recv(self.fd, buf, self.receive_offset(), self.recv_token);
+    }
+
+    /// Returns the buffer for the next receive: that of a large plaintext payload, or an inbox.
+    fn next_buffer(&mut self, inbox: Buf, pool: &BufPool) -> Buf {
         if matches!(self.stage, Stage::Plaintext)
             && let Some((partial, payload)) = self.frames.lend(DIRECT_RECEIVE_THRESHOLD)
         {
-            let from = partial.filled();
-            self.direct = Some((buf, partial));
-            reactor.recv(self.fd, payload, from, self.recv_token);
+            self.direct = Some((inbox, partial));
+            payload
         } else {
-            let inbox = self.resize_inbox(buf, pool);
-            reactor.recv(self.fd, inbox, self.buffered, self.recv_token);
+            self.resize_inbox(inbox, pool)
         }
+    }
+
+    /// The position in the current receive buffer where new bytes go.
+    fn receive_offset(&self) -> usize {
+        let direct = self.direct.as_ref();
+        direct.map_or(self.buffered, |(_, partial)| partial.filled())
     }
 
     /// Returns an inbox of the right size for the next receive, with the buffered bytes preserved.
@@ -372,5 +407,13 @@ impl Channel {
         completion.result?;
         self.sending = false;
         self.flush(reactor, pool)
+    }
+}
+
+/// The buffer of a completed receive, and the number of new bytes in it.
+fn received_bytes(completion: Completion) -> Result<(Buf, usize), ChannelError> {
+    match (completion.result?, completion.buf) {
+        (Outcome::Count(count @ 1..), Some(buf)) => Ok((buf, count)),
+        _ => Err(ChannelError::Closed),
     }
 }

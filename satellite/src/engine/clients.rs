@@ -8,6 +8,7 @@ use stor_device::{Completion, Outcome};
 use stor_replication::engine::{Event, Request};
 use stor_replication::extents::{Extent, MAX_RANGE};
 use stor_replication::range::ByteRange;
+use stor_replication::time::Time;
 use stor_transport::nbd;
 
 use super::event_loop::{ACCEPT, CLIENT_RECV, CLIENT_SEND, EventLoop, MAX_CLIENTS, now};
@@ -92,6 +93,8 @@ impl EventLoop {
         if !requests.is_empty() && !std::mem::replace(&mut self.client_recorded, true) {
             inherited_client::record(&self.control);
         }
+        // One time for the whole batch: the engine sends reads with the same time to the same replica.
+        let received_at = now();
         for (request, payload) in requests {
             let range = ByteRange::new(request.offset, u64::from(request.length));
             let fua = request.fua;
@@ -131,7 +134,8 @@ impl EventLoop {
                 }
                 _ => (ReplyKind::Done, Request::Flush),
             };
-            self.submit(
+            self.submit_at(
+                received_at,
                 Requester::Nbd {
                     client: id,
                     cookie: request.cookie,
@@ -233,8 +237,12 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn submit(&mut self, requester: Requester, mut request: Request<Data>) {
-        let now = now();
+    pub(super) fn submit(&mut self, requester: Requester, request: Request<Data>) {
+        self.submit_at(now(), requester, request);
+    }
+
+    /// Like [`Self::submit`], for a request that had arrived by `now`.
+    fn submit_at(&mut self, now: Time, requester: Requester, mut request: Request<Data>) {
         if let Some(cipher) = &self.cipher {
             match cipher.encrypt(requester, request) {
                 Ok(encrypted) => request = encrypted,

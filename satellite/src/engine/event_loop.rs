@@ -1,7 +1,6 @@
 //! The engine's event loop. It turns I/O completions into state machine events, and state machine commands
 //! into I/O operations.
 
-use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -32,10 +31,9 @@ use super::role::Role;
 use super::ublk::Ublk;
 use super::{Args, EngineError};
 use crate::engine_control::{Config, FromEngine, ToEngine, Transport};
+use crate::fast_map::FastMap;
 use crate::payload::Data;
 
-/// Maximum bytes of unused buffers kept in the pool. An idle engine should use less than 8 MiB in total.
-const MAX_IDLE_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum number of concurrent NBD clients.
 pub(super) const MAX_CLIENTS: usize = 64;
 /// Interval between counter reports.
@@ -75,14 +73,14 @@ pub(super) struct EventLoop {
     /// Relay connections with data to send.
     pub(super) relays_to_flush: Vec<u64>,
     pub(super) commands: Vec<Command<Data>>,
-    pub(super) links: HashMap<u64, Link>,
+    pub(super) links: FastMap<u64, Link>,
     /// Why the last connection to each replica failed.
-    pub(super) link_errors: HashMap<ReplicaId, String>,
+    pub(super) link_errors: FastMap<ReplicaId, String>,
     /// Replica connections with data to send.
     pub(super) links_to_flush: Vec<u64>,
     pub(super) export: Export,
     pub(super) listener: Option<Fd>,
-    pub(super) clients: HashMap<u64, Client>,
+    pub(super) clients: FastMap<u64, Client>,
     pub(super) next_client: u64,
     /// Clients with replies to send.
     pub(super) clients_to_flush: Vec<u64>,
@@ -113,7 +111,7 @@ impl EventLoop {
         config: Config,
         args: Args,
     ) -> Result<Self, EngineError> {
-        let pool = BufPool::with_limit(MAX_IDLE_BUFFER_BYTES);
+        let pool = BufPool::for_event_loop();
         let cipher = config.encryption.as_ref();
         let cipher = cipher
             .map(|encryption| ClientCipher::new(encryption, config.sector_size, &pool))
@@ -188,12 +186,12 @@ impl EventLoop {
             forwarding: ForwardingServer::default(),
             relays_to_flush: Vec::new(),
             commands: Vec::new(),
-            links: HashMap::new(),
-            link_errors: HashMap::new(),
+            links: FastMap::default(),
+            link_errors: FastMap::default(),
             links_to_flush: Vec::new(),
             export,
             listener,
-            clients: HashMap::new(),
+            clients: FastMap::default(),
             next_client: 1,
             clients_to_flush: Vec::new(),
             fuse: mount,
@@ -317,6 +315,7 @@ impl EventLoop {
         self.flush_relays();
         self.publish_size();
         let now = now();
+        self.pool.trim(now.0);
         if self.report_due || now.since(self.report_at) >= REPORT_INTERVAL {
             self.report_due = false;
             self.report_at = now;

@@ -14,6 +14,7 @@ use stor_transport::nbd::{
 use thiserror::Error;
 
 use super::request::{Outcome as Done, ReplyKind};
+use crate::receive_batch::ReceiveBatch;
 
 /// Size of one receive, except for large payloads. Larger than the longest handshake option with its header,
 /// and enough for a few small writes.
@@ -127,17 +128,50 @@ impl Client {
         incoming: &mut Vec<Incoming>,
         export: &Export,
     ) -> Result<(), ClientError> {
-        let (Outcome::Count(count), Some(buf)) = (completion.result?, completion.buf) else {
+        let (Outcome::Count(mut count @ 1..), Some(mut buf)) = (completion.result?, completion.buf) else {
             return Err(ClientError::Disconnected);
         };
-        if count == 0 {
-            return Err(ClientError::Disconnected);
+        let mut batch = ReceiveBatch::default();
+        loop {
+            let was_full = self.receive_offset() + count == buf.len();
+            buf = self.decode(buf, count, pool, incoming, export)?;
+            if pause && self.payload.is_none() {
+                self.idle_inbox = Some(buf);
+                self.paused = true;
+                return Ok(());
+            }
+            let from = self.receive_offset();
+            count = if batch.continues(count, incoming.len()) && was_full && !pause {
+                reactor.recv_now(self.fd, buf.get_mut(from..).unwrap_or_default())
+            } else {
+                0
+            };
+            if count == 0 {
+                reactor.recv(self.fd, buf, from, self.recv_token);
+                return Ok(());
+            }
         }
+    }
+
+    /// The position in the current receive buffer where new bytes go.
+    fn receive_offset(&self) -> usize {
+        self.payload.map_or(self.buffered, |(_, filled)| filled)
+    }
+
+    /// Parses `count` new bytes in `buf`. Returns the buffer for the next receive: an incomplete payload, or
+    /// the inbox.
+    fn decode(
+        &mut self,
+        buf: Buf,
+        count: usize,
+        pool: &BufPool,
+        incoming: &mut Vec<Incoming>,
+        export: &Export,
+    ) -> Result<Buf, ClientError> {
         let mut inbox = match self.payload.take() {
             Some((request, filled)) if filled + count < buf.len() => {
                 self.payload = Some((request, filled + count));
-                reactor.recv(self.fd, buf, filled + count, self.recv_token);
-                return Ok(());
+                return Ok(buf);
             }
             Some((request, _)) => {
                 self.arrived(request, Some(buf), incoming);
@@ -151,19 +185,12 @@ impl Client {
         let start = self.parse(&inbox, pool, incoming, export)?;
         inbox.copy_within(start.at..self.buffered, 0);
         self.buffered -= start.at;
-        if let Some((request, payload, filled)) = start.partial {
-            self.buffered = 0;
-            self.payload = Some((request, filled));
-            self.idle_inbox = Some(inbox);
-            reactor.recv(self.fd, payload, filled, self.recv_token);
-        } else if pause {
-            self.idle_inbox = Some(inbox);
-            self.paused = true;
-        } else {
-            let buffered = self.buffered;
-            reactor.recv(self.fd, inbox, buffered, self.recv_token);
-        }
-        Ok(())
+        let Some((request, payload, filled)) = start.partial else {
+            return Ok(inbox);
+        };
+        self.payload = Some((request, filled));
+        self.idle_inbox = Some(inbox);
+        Ok(payload)
     }
 
     /// Whether the client sends requests faster than it reads their replies.
@@ -247,10 +274,9 @@ impl Client {
             let available = inbox.get(at..self.buffered).unwrap_or_default();
             let mut payload = pool.take(len);
             let filled = available.len().min(len);
-            payload
-                .iter_mut()
-                .zip(available.iter().take(filled))
-                .for_each(|(to, from)| *to = *from);
+            if let (Some(to), Some(from)) = (payload.get_mut(..filled), available.get(..filled)) {
+                to.copy_from_slice(from);
+            }
             at += filled;
             if filled < len {
                 return Ok(Parsed {

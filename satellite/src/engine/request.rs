@@ -1,7 +1,5 @@
 //! Tracking of client requests between their transport and the engine's state machine.
 
-use std::collections::HashMap;
-
 use stor_replication::engine::{IoError, Request};
 use stor_replication::ids::IoId;
 use stor_replication::range::ByteRange;
@@ -15,6 +13,7 @@ use super::event_loop::now;
 use super::rate_limit::RateLimiter;
 use super::write_zeroes::Zeroing;
 use crate::engine_control::ClientCounters;
+use crate::fast_map::FastMap;
 use crate::payload::Data;
 
 /// Maximum number of client requests in flight. Further requests stay in the clients' sockets. This is four
@@ -83,8 +82,8 @@ struct PendingRequest {
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     next: u64,
-    parts: HashMap<IoId, u64>,
-    pending: HashMap<u64, PendingRequest>,
+    parts: FastMap<IoId, u64>,
+    pending: FastMap<u64, PendingRequest>,
     next_request: u64,
     bytes: usize,
     /// Number of parts that belong to secondaries.

@@ -1,6 +1,5 @@
 //! The table of one thread's data connections, with their queued output.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use stor_replication::wire::Header;
 use super::event_loop::{Key, now};
 use super::shared::Shared;
 use crate::channel::{Channel, ChannelError};
+use crate::fast_map::FastMap;
 use crate::payload::Data;
 
 /// Maximum number of concurrent connections of all threads. An engine needs one per replica that it uses.
@@ -74,7 +74,7 @@ impl Conn {
 /// The connections of one thread.
 #[derive(Default)]
 pub(super) struct Connections {
-    all: HashMap<ConnId, Conn>,
+    all: FastMap<ConnId, Conn>,
     /// Connections with pending output.
     to_flush: Vec<ConnId>,
 }

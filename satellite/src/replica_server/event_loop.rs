@@ -4,8 +4,8 @@
 //! The loop works in batches: `completions → state machines → operations and responses → submit`. Files are
 //! created, opened and first read on separate threads, so a failing disk stalls only its own replicas.
 //!
-//! Volumes share the thread fairly. An iteration handles at most one receive and one send per connection, and
-//! the reactor starts the disk operations of a pool's files round-robin.
+//! Volumes share the thread fairly. An iteration handles one limited batch of requests per connection,
+//! and the reactor starts the disk operations of a pool's files round-robin.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -31,11 +31,10 @@ use super::shared::{Handover, Mailbox, Shared};
 use super::snapshot_reads::is_snapshot_read;
 use super::{ReplicaSpec, ReplicaState};
 use crate::channel::Messages;
+use crate::fast_map::FastMap;
 use crate::payload::Data;
 use crate::snapshot::create::RestoreProgress;
 
-/// Bytes of unused buffers to keep: enough for a busy replica, and little overhead for an idle node.
-pub(super) const MAX_IDLE_BUFFER_BYTES: usize = 4 << 20;
 /// Capacity of each result channel. A worker thread blocks while its channel is full.
 pub(super) const RESULT_QUEUE_CAPACITY: usize = 64;
 /// Maximum number of connections that wait for a data thread. Further connections are closed, so that a stalled
@@ -62,7 +61,7 @@ pub(super) enum Slot {
 #[derive(Default)]
 pub(super) struct Pending {
     next: u64,
-    work: HashMap<u64, (Key, Work)>,
+    work: FastMap<u64, (Key, Work)>,
 }
 
 #[cfg(test)]
@@ -95,7 +94,7 @@ pub(super) struct Loop<'a> {
     pub(super) wanted: HashMap<Key, ReplicaSpec>,
     /// The generation of the placement that `wanted` is from.
     pub(super) generation: u64,
-    pub(super) slots: HashMap<Key, Slot>,
+    pub(super) slots: FastMap<Key, Slot>,
     pub(super) pending: Pending,
     /// Deadlines of the state machines. Entries may be stale, because an extra tick is harmless.
     pub(super) due: BTreeSet<(Time, Key)>,
@@ -129,14 +128,14 @@ impl<'a> Loop<'a> {
         shared.add_thread(&mailbox);
         Self {
             reactor,
-            pool: BufPool::with_limit(MAX_IDLE_BUFFER_BYTES),
+            pool: BufPool::for_event_loop(),
             shared,
             mailbox,
             handovers,
             conns: Connections::default(),
             wanted: HashMap::new(),
             generation: 0,
-            slots: HashMap::new(),
+            slots: FastMap::default(),
             pending: Pending::default(),
             due: BTreeSet::new(),
             open_results: sync_channel(RESULT_QUEUE_CAPACITY),
@@ -396,6 +395,7 @@ impl Loop<'_> {
 
     fn tick(&mut self) {
         let now = now();
+        self.pool.trim(now.0);
         // A deadline that a step sets in the past is handled in the next iteration, so that I/O runs in
         // between.
         let later = self

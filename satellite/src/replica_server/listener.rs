@@ -20,7 +20,7 @@ use stor_replication::time::Time;
 use stor_replication::wire::Header;
 
 use super::connections::{ACCEPT, Connections, KIND, MAX_CONNECTIONS, RECV, SEND};
-use super::event_loop::{MAX_IDLE_BUFFER_BYTES, RESULT_QUEUE_CAPACITY, now, wait};
+use super::event_loop::{RESULT_QUEUE_CAPACITY, now, wait};
 use super::handshake::Handshakes;
 use super::relay::Relay;
 use super::shared::{Handover, Shared, lock};
@@ -71,7 +71,7 @@ impl<'a> Listener<'a> {
         reactor.accept(socket, ACCEPT);
         Ok(Self {
             reactor,
-            pool: BufPool::with_limit(MAX_IDLE_BUFFER_BYTES),
+            pool: BufPool::for_event_loop(),
             shared,
             socket,
             conns: Connections::default(),
@@ -99,6 +99,7 @@ impl<'a> Listener<'a> {
         for completion in completions.drain(..) {
             self.complete(completion);
         }
+        self.pool.trim(now().0);
         for (conn, completion) in self.handshakes.next_batch(self.relay.is_in_use()) {
             self.received(conn, completion);
         }

@@ -147,6 +147,7 @@ pub struct Engine<P> {
     awaiting_repair: VecDeque<IoId>,
     /// Reads that have their data and wait for leases.
     awaiting_leases: Vec<IoId>,
+    read_batch: Option<io::read::ReadBatch>,
     locks: Locks,
     tracker: DirtyTracker,
     /// Blocks that may differ between in-sync replicas after an unclean shutdown or a lost write cache (R8).
@@ -199,6 +200,7 @@ impl<P: Payload> Engine<P> {
             backlog: VecDeque::new(),
             awaiting_repair: VecDeque::new(),
             awaiting_leases: Vec::new(),
+            read_batch: None,
             locks: Locks::default(),
             tracker: DirtyTracker::default(),
             divergent: Bitmap::default(),

@@ -42,6 +42,7 @@ mod r8_repair_before_reply;
 mod r8_repair_comparison;
 mod r9_lost_cache;
 mod random;
+mod read_batches;
 mod replica_counters;
 mod rollback_detection;
 mod rules;

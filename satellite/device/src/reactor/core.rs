@@ -7,13 +7,12 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use rustix::net::sockopt;
 
 use super::fair_queue::{FairQueue, Limits};
 use super::op::{DiskClass, Kind, Next, Op, OpId, Ops, Return};
 use super::segment::{Outgoing, Segment};
 use super::slot::{Fd, Slots};
-use super::{Completion, MAX_OPS, Outcome};
+use super::{Completion, MAX_OPS, Outcome, socket_options};
 use crate::buffer::Buf;
 
 /// Maximum number of empty segment vectors cached for later sends, and the maximum capacity of each.
@@ -253,9 +252,8 @@ impl Core {
     }
 
     fn accepted(&mut self, socket: OwnedFd) -> Fd {
-        // This fails on unix sockets, which do not delay small writes anyway.
-        if let Err(error) = sockopt::set_tcp_nodelay(&socket, true) {
-            tracing::trace!(%error, "cannot set TCP_NODELAY on an accepted connection");
+        if let Err(error) = socket_options::tune(&socket) {
+            tracing::debug!(%error, "cannot set the options of an accepted connection");
         }
         self.slots.insert(socket)
     }

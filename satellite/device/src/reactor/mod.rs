@@ -22,6 +22,7 @@ mod op;
 mod ring;
 mod segment;
 mod slot;
+mod socket_options;
 mod uring;
 mod waker;
 
@@ -32,7 +33,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 use thiserror::Error;
 
 use self::core::Core;
@@ -301,7 +302,7 @@ impl Reactor {
             flags |= SocketFlags::NONBLOCK;
         }
         let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-        sockopt::set_tcp_nodelay(&socket, true)?;
+        socket_options::tune(&socket)?;
         Ok(self.core.slots.insert(socket))
     }
 
@@ -313,6 +314,22 @@ impl Reactor {
             Kind::Recv { buf, .. } if from < buf.len() => self.core.admit(fd, token, kind),
             _ => self.core.reject(token, kind, invalid()),
         }
+    }
+
+    /// Receives into `buf` what has already arrived, without waiting, and returns its length. No receive may be
+    /// in flight on the socket. Returns 0 after an error too; the next [`Reactor::recv`] then ends the stream.
+    ///
+    /// Emptying a socket before the next [`Reactor::wait`] puts more work in one batch, and a batch shares its
+    /// sends, its wake-ups and its notification of the disk.
+    pub fn recv_now(&mut self, fd: Fd, buf: &mut [u8]) -> usize {
+        let Some(slot) = self.core.slots.get_mut(fd) else {
+            return 0;
+        };
+        let capacity = buf.len();
+        let received = slot.fd().map(|socket| recv(socket, buf, RecvFlags::DONTWAIT));
+        let count = received.and_then(Result::ok).map_or(0, |(count, _)| count);
+        slot.more_to_read = count == capacity;
+        count
     }
 
     /// Sends all segments in order, and completes with their total length once the last byte is in the socket

@@ -12,6 +12,17 @@ use crate::range::ByteRange;
 use crate::time::{LEASE, Time};
 use crate::wire::Kind;
 
+/// Reads that arrive together go to one replica until they add up to this many bytes.
+const READ_BATCH_BYTES: u64 = 64 << 10;
+
+/// Reads that were sent to one replica at the same time. They share a packet, a wake-up and a disk submission.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::engine) struct ReadBatch {
+    at: Time,
+    replica: ReplicaId,
+    bytes: u64,
+}
+
 impl<P: Payload> Engine<P> {
     //= docs/dev/replication.md#R13
     /// Sends a read to an in-sync replica: the local one if possible, otherwise the one with the fewest
@@ -31,7 +42,7 @@ impl<P: Payload> Engine<P> {
             self.unlock(now, Holder::Io(io), out);
             return self.begin(now, io, out);
         }
-        let best = self.read_source(failed);
+        let best = self.batch_read_source(now, failed, range.len);
         self.renew_leases(now, out);
         match best {
             Some(replica) => {
@@ -48,17 +59,43 @@ impl<P: Payload> Engine<P> {
         }
     }
 
+    /// Like [`Self::read_source`], but keeps small reads that arrive together on one replica.
+    fn batch_read_source(&mut self, now: Time, failed: u16, len: u64) -> Option<ReplicaId> {
+        let open = self.read_batch.filter(|batch| {
+            batch.at == now
+                && batch.bytes + len <= READ_BATCH_BYTES
+                && self
+                    .read_sources(failed)
+                    .any(|(replica, _)| replica == batch.replica)
+        });
+        let (replica, bytes) = match open {
+            Some(batch) => (batch.replica, batch.bytes + len),
+            None => (self.read_source(failed)?, len),
+        };
+        self.read_batch = Some(ReadBatch {
+            at: now,
+            replica,
+            bytes,
+        });
+        Some(replica)
+    }
+
     /// Returns the connected in-sync replica to read from. `failed` is the mask of those that failed the read.
     pub(super) fn read_source(&self, failed: u16) -> Option<ReplicaId> {
+        self.read_sources(failed)
+            .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
+            .map(|(replica, _)| replica)
+    }
+
+    /// Returns the replicas that can serve a read.
+    fn read_sources(&self, failed: u16) -> impl Iterator<Item = (ReplicaId, &Peer<P>)> {
         self.peers
             .iter()
             .map(|(replica, peer)| (*replica, peer))
             .filter(|(replica, peer)| {
                 self.is_in_sync(*replica) || (mutation!(SyncingRead) && peer.resync.is_some())
             })
-            .filter(|(_, peer)| peer.is_open() && failed & peer.bit == 0)
-            .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
-            .map(|(replica, _)| replica)
+            .filter(move |(_, peer)| peer.is_open() && failed & peer.bit == 0)
     }
 
     /// Issues the reads that found no connected replica. Called when an in-sync replica has reconnected.

@@ -1,0 +1,22 @@
+//! The limit on what one connection may add to an iteration of an event loop.
+
+/// Four large requests share the fixed costs of a batch, and still fit in the CPU's cache.
+const MAX_BYTES: usize = 512 << 10;
+/// Small messages cost more to process than to receive, so their number is limited too.
+const MAX_MESSAGES: usize = 64;
+
+/// What a connection has received since its last completion. Without a limit, a fast sender would starve the
+/// other connections of the thread.
+#[derive(Debug, Default)]
+pub(crate) struct ReceiveBatch {
+    bytes: usize,
+}
+
+impl ReceiveBatch {
+    /// Records a receive of `count` bytes, after which the batch has `messages` messages. Returns whether
+    /// another receive may follow.
+    pub(crate) fn continues(&mut self, count: usize, messages: usize) -> bool {
+        self.bytes += count;
+        self.bytes < MAX_BYTES && messages < MAX_MESSAGES
+    }
+}
