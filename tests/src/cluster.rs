@@ -81,7 +81,9 @@ impl Setup {
     fn environment(self, root: &Path) -> impl Iterator<Item = (&'static str, OsString)> {
         let failpoints = failpoints::environment(root).map(|(name, path)| (name, path.into()));
         let timeouts = self.timeouts.map(|timeouts| (TIMEOUTS_VAR, timeouts.into()));
-        failpoints.into_iter().chain(timeouts)
+        // The default is one thread on a small machine, which would leave several untested.
+        let threads = ("STOR_DATA_THREADS", OsString::from("3"));
+        failpoints.into_iter().chain(timeouts).chain([threads])
     }
 }
 
