@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use stor_attach_token::AttachToken;
 use stor_encryption::DataKey;
-use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage, SnapshotTask};
+use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage, SnapshotTask, Timeouts};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, VolumeId};
 use stor_replication::latency::Histogram;
 use stor_replication::scrub::ScrubTask;
@@ -148,6 +148,9 @@ pub struct Config {
     /// The rate limits for local clients.
     #[serde(default)]
     pub limits: Limits,
+    /// How long to wait for a replica. An engine of release 0.1.0 ignores this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub timeouts: Timeouts,
     /// The snapshot to create now.
     #[serde(default)]
     pub snapshot: Option<SnapshotTask>,

@@ -215,6 +215,7 @@ impl Engine {
             transport: Transport::Socket { path: socket.clone() },
             read_only: false,
             limits: Limits::default(),
+            timeouts: stor_replication::engine::Timeouts::DEFAULT,
             snapshot: None,
             scrub: None,
             encryption: None,

@@ -4,7 +4,10 @@ mod set;
 
 use clap::Subcommand;
 use stor_api::client::Wish;
-use stor_api::objects::{ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_SECTOR_SIZE};
+use stor_api::objects::{
+    ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE,
+    DEFAULT_SILENCE_TIMEOUT_MS,
+};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -46,6 +49,13 @@ pub(crate) enum ClassVerb {
         /// Logical sector size of the volumes: 512 or 4096 [default: 4096]
         #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector)]
         sector_size: Option<u32>,
+        /// Eject a replica that responds to nothing for this long: 500ms to 30s [default: 1.5s]
+        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
+        silence_timeout: Option<u32>,
+        /// Eject a replica that takes this long for a request: 6s to 2m, and at least twice the silence timeout
+        /// [default: 10s]
+        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
+        request_timeout: Option<u32>,
     },
     /// List classes
     List,
@@ -57,7 +67,7 @@ pub(crate) enum ClassVerb {
     },
     /// Change the given settings of a class; existing volumes keep their placement
     Set(set::SetArgs),
-    /// Delete a class; its volumes are not changed
+    /// Delete a class; its volumes keep their placement
     Delete {
         /// Class names
         #[arg(required = true, value_name = "NAME", add = completion::classes(), value_parser = parse::existing)]
@@ -78,6 +88,8 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             together,
             scrub_days,
             sector_size,
+            silence_timeout,
+            request_timeout,
         } => {
             let replicas = replicas.unwrap_or(0);
             let mut spec = ClassRequest::from(ClassSpec {
@@ -91,6 +103,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
                 scrub_days,
             });
             spec.sector_size = sector_size;
+            (spec.silence_timeout_ms, spec.request_timeout_ms) = (silence_timeout, request_timeout);
             if context.dry_run {
                 return context.out.plan(&context.client.plan_class(&spec).await?);
             }
@@ -122,7 +135,8 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
     }
     if !context.yes {
         let volumes = context.client.class(name).await?.volumes;
-        let question = format!("Class {name} will be deleted. Its {volumes} volumes will not be changed.");
+        let question =
+            format!("Class {name} will be deleted. Its {volumes} volumes will keep their placement.");
         confirm(&question, &format!("storctl class delete {name}"))?;
     }
     context.client.delete_class(name).await?;
@@ -167,6 +181,10 @@ fn table(classes: &[Class]) -> Table {
     table
 }
 
+fn seconds(millis: u32) -> String {
+    format!("{}s", f64::from(millis) / 1000.0)
+}
+
 fn describe(class: &Class) -> String {
     let spec = &class.spec;
     let mut fields = Fields::default();
@@ -188,6 +206,14 @@ fn describe(class: &Class) -> String {
         .field(
             "Sector size",
             spec.sector_size.unwrap_or(DEFAULT_SECTOR_SIZE).to_string(),
+        )
+        .field(
+            "Silence timeout",
+            seconds(spec.silence_timeout_ms.unwrap_or(DEFAULT_SILENCE_TIMEOUT_MS)),
+        )
+        .field(
+            "Request timeout",
+            seconds(spec.request_timeout_ms.unwrap_or(DEFAULT_REQUEST_TIMEOUT_MS)),
         )
         .field("Volumes", class.volumes.to_string());
     fields.render()

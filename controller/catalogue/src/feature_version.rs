@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = VOLUME_FORMATS;
+pub const NEWEST: u32 = CLASS_TIMEOUTS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -36,3 +36,6 @@ pub const BACKUPS: u32 = 7;
 
 /// A volume can have 512-byte sectors, be encrypted, and be imported.
 pub const VOLUME_FORMATS: u32 = 8;
+
+/// A class can set the silence timeout and the request timeout of its volumes.
+pub const CLASS_TIMEOUTS: u32 = 9;

@@ -168,6 +168,8 @@ pub struct Volume {
     pub properties: BTreeMap<String, String>,
     /// The I/O rate limits that the volume's engine enforces.
     pub limits: RateLimits,
+    /// The current timeouts of the volume's class.
+    pub timeouts: crate::command::ClassTimeouts,
     /// The volume's class as it was before its placement rules were changed; see [`Volume::class_rules`].
     pub pinned_class: Option<StoredClassSpec>,
     /// How `row.min_in_sync` follows the replica count.

@@ -172,17 +172,21 @@ statements! {
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.timeouts, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.timeouts, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
     INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
-        sector_size, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+        sector_size, timeouts, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
-        scrub_days = ?, sector_size = ?, revision = ? WHERE name = ?";
+        scrub_days = ?, sector_size = ?, timeouts = ?, revision = ? WHERE name = ?";
     /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
     PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
+    REVISE_CLASS_VOLUMES = "UPDATE volumes SET revision = ? WHERE class = ?";
+    /// Marks the desired state as changed for every node that has attached a volume of class `?2`.
+    TOUCH_CLASS_USERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT owner FROM volumes WHERE class = ?2 \
+        UNION SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.class = ?2)";
     DELETE_CLASS = "DELETE FROM classes WHERE name = ?";
 
     VOLUME_ID = "SELECT id FROM volumes WHERE name = ?";
@@ -237,6 +241,7 @@ statements! {
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
+        COALESCE((SELECT c.timeouts FROM classes c WHERE c.name = v.class), '{}') AS timeouts, \
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \

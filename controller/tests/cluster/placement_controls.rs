@@ -202,6 +202,20 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
         .await;
     assert_eq!(problem(&error.unwrap_err()).status, 422);
 
+    let timeouts = async |json| {
+        let class = client.change_class("gold", &change(json)).await;
+        class.map(|class| (class.spec.silence_timeout_ms, class.spec.request_timeout_ms))
+    };
+    let error = timeouts(r#"{"silence_timeout_ms": 8000}"#).await.unwrap_err();
+    assert_eq!(problem(&error).status, 422);
+    for (json, expected) in [
+        (r#"{"request_timeout_ms": 20000}"#, (None, Some(20_000))),
+        (r#"{"silence_timeout_ms": 8000}"#, (Some(8000), Some(20_000))),
+        (r#"{"silence_timeout_ms": null}"#, (None, Some(20_000))),
+    ] {
+        assert_eq!(timeouts(json).await.unwrap(), expected);
+    }
+
     let cleared = change(r#"{"tags": [], "pool": "", "scrub_days": null}"#);
     let class = client.change_class("gold", &cleared).await.unwrap().spec;
     assert_eq!((class.tags.len(), class.pool, class.scrub_days), (0, None, None));

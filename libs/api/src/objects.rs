@@ -34,7 +34,7 @@ pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{
     SCHEDULE_PROPERTY, Schedule, ScheduleFailure, ScheduleSpec, ScheduleState, ScheduleTarget,
 };
-pub use settings::{ClassChange, ReplicaCountChange};
+pub use settings::{ClassChange, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SILENCE_TIMEOUT_MS, ReplicaCountChange};
 pub use snapshot::{
     RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,
     SnapshotState, SnapshotsSpec,

@@ -59,6 +59,15 @@ pub fn seconds(text: &str) -> Result<u64, InvalidValue> {
     parse_count(text, SECOND, "seconds")
 }
 
+/// Parses a setting that is stored in milliseconds: `500ms` or `1.5s`. A number without a unit is in seconds.
+pub fn milliseconds(text: &str) -> Result<u32, InvalidValue> {
+    let nanos = parse(text, SECOND)?.as_nanos();
+    if !nanos.is_multiple_of(1_000_000) {
+        return Err(InvalidValue::new(text, "is not a whole number of milliseconds"));
+    }
+    u32::try_from(nanos / 1_000_000).map_err(|_| InvalidValue::new(text, "is too long a duration"))
+}
+
 /// Parses a setting in minutes: `60` or `1h`.
 pub fn minutes(text: &str) -> Result<u64, InvalidValue> {
     parse_count(text, MINUTE, "minutes")
@@ -114,6 +123,11 @@ mod tests {
         let error = minutes("30s").unwrap_err().to_string();
         assert_eq!(error, "\"30s\" is not a whole number of minutes");
         assert!(days::<u16>("70000").is_err());
+        assert_eq!(
+            ["2", "1.1", "700ms"].map(milliseconds),
+            [Ok(2000), Ok(1100), Ok(700)]
+        );
+        assert!(milliseconds("1500us").is_err() && milliseconds("50d").is_err());
     }
 
     proptest! {

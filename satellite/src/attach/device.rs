@@ -6,6 +6,7 @@
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use stor_device::blockdev::Claim;
 use stor_replication::ids::VolumeId;
@@ -111,8 +112,8 @@ pub trait Devices: Send + Sync + std::fmt::Debug {
     fn prepare_ublk(&self, volume: VolumeId, spec: &DeviceSpec) -> Result<(u32, bool), DeviceError>;
 
     /// Resizes the device to the size that the engine now serves. Returns [`DeviceError::NotResizable`] if
-    /// the device does not support that.
-    fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError>;
+    /// the device does not support that. `request_timeout` is how long the engine waits for a slow replica.
+    fn resize(&self, volume: VolumeId, size: u64, request_timeout: Duration) -> Result<(), DeviceError>;
 
     /// Attaches a loop device to the volume's file and creates the symbolic link to it. Returns the path of
     /// the link. Idempotent.

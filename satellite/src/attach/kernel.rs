@@ -17,6 +17,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use stor_device::blockdev::Claim;
 use stor_device::fusemount::{self, MountOptions, Unmount, UnmountError};
@@ -327,8 +328,8 @@ impl Devices for KernelDevices {
         self.nbd.dead_links()
     }
 
-    fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
-        self.nbd.resize(volume, size)?;
+    fn resize(&self, volume: VolumeId, size: u64, request_timeout: Duration) -> Result<(), DeviceError> {
+        self.nbd.resize(volume, size, request_timeout)?;
         self.ublk.resize(volume, size)?;
         if !is_mounted(&self.mount_point(volume)?)? {
             return Ok(());

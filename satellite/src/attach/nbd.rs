@@ -45,13 +45,16 @@ const TIMEOUTS: Timeouts = Timeouts {
 };
 
 /// The timeouts of a device during a resize, when it cannot be given new connections ([`Control::set_size`]).
-const RESIZE_TIMEOUTS: Timeouts = Timeouts {
-    // Three times as long as an engine waits for a hung replica.
-    request: Duration::from_secs(30),
-    // If the engine crashes during the resize, this device's requests fail. With a long timeout, all nbd
-    // devices would hang until the next boot.
-    reconnect: Duration::from_secs(30),
-};
+/// `request_timeout` is how long the engine waits for a slow replica.
+fn resize_timeouts(request_timeout: Duration) -> Timeouts {
+    Timeouts {
+        // A timeout would fail the request, so the engine gets time to remove the replica.
+        request: request_timeout + Duration::from_secs(20),
+        // If the engine crashes during the resize, this device's requests fail. With a long timeout, all nbd
+        // devices would hang until the next boot.
+        reconnect: Duration::from_secs(30),
+    }
+}
 
 /// The NBD transmission flag for a read-only export.
 const READ_ONLY: u16 = 1 << 1;
@@ -261,11 +264,22 @@ impl NbdDevices {
     }
 
     /// Resizes the volume's device, if it has one.
-    pub(super) fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
+    pub(super) fn resize(
+        &self,
+        volume: VolumeId,
+        size: u64,
+        request_timeout: Duration,
+    ) -> Result<(), DeviceError> {
         for device in self.find(volume)? {
             failpoint::point("nbd-to-grow");
             let mut control = Control::open().map_err(|error| failed(&error))?;
-            let grown = self.grow(volume, &mut control, &device, size);
+            let grown = self.grow(
+                volume,
+                &mut control,
+                &device,
+                size,
+                resize_timeouts(request_timeout),
+            );
             if grown.is_err() {
                 control
                     .reconnect(device.index, &device.backend, &[], TIMEOUTS)
@@ -286,6 +300,7 @@ impl NbdDevices {
         control: &mut Control,
         device: &Device,
         size: u64,
+        timeouts: Timeouts,
     ) -> Result<(), DeviceError> {
         // The second flush proves that the engine was still alive after the long timeout was replaced, so no
         // request is waiting with that timeout.
@@ -293,7 +308,7 @@ impl NbdDevices {
             let (sockets, _) = self.dial(volume, "", |client| client.flush().map_err(io::Error::other))?;
             let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
             control
-                .reconnect(device.index, &device.backend, &sockets, RESIZE_TIMEOUTS)
+                .reconnect(device.index, &device.backend, &sockets, timeouts)
                 .map_err(|error| failed(&error))?;
         }
         failpoint::point("nbd-growing");

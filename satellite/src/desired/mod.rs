@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use stor_attach_token::{Keyring, PublicKey, TrustedKey};
 use stor_proto::satellite as proto;
-use stor_replication::engine::SnapshotTask;
+use stor_replication::engine::{SnapshotTask, Timeouts};
 use stor_replication::ids::{Lineage, ReplicaId, ScrubRun, VolumeId};
 use stor_replication::scrub::ScrubTask;
 
@@ -111,6 +111,8 @@ pub struct DesiredEngine {
     pub read_only: bool,
     /// The rate limits for this node's clients.
     pub limits: Limits,
+    /// How long the engine waits for a replica.
+    pub timeouts: Timeouts,
     /// The logical sector size in bytes.
     pub sector_size: u32,
     /// The wrapped data key, if the volume is encrypted and the engine has clients.
@@ -353,6 +355,7 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
             requests: Some(from.max_iops).filter(|limit| *limit > 0),
             bytes: Some(from.max_bytes_per_second).filter(|limit| *limit > 0),
         },
+        timeouts: Timeouts::from_millis(from.silence_timeout_ms, from.request_timeout_ms),
         sector_size: match from.sector_size {
             0 | 4096 => 4096,
             512 => 512,

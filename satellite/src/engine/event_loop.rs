@@ -214,6 +214,7 @@ impl EventLoop {
             self.reactor.accept(listener, ACCEPT);
         }
         let mut completions = Vec::new();
+        self.step(Event::Timeouts(self.config.timeouts));
         self.step(Event::Tick);
         self.step(Event::Snapshot(self.config.snapshot));
         self.step(Event::Scrub(self.config.scrub));
@@ -490,6 +491,7 @@ impl EventLoop {
                 self.requests.rate_limiter.set(config.limits);
                 self.config = *config;
                 self.step(Event::Row(row));
+                self.step(Event::Timeouts(self.config.timeouts));
                 self.step(Event::Snapshot(self.config.snapshot));
                 self.step(Event::Scrub(self.config.scrub));
                 self.update_secondaries();

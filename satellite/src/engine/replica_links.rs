@@ -57,7 +57,9 @@ impl EventLoop {
                 }
             }
             Err(error) => {
-                self.record_link_error(replica, &error.to_string());
+                if !LinkId(id).is_probe() {
+                    self.record_link_error(replica, &error.to_string());
+                }
                 self.links.remove(&id);
                 self.step(Event::Lost {
                     replica,
@@ -119,6 +121,7 @@ impl EventLoop {
             return;
         };
         match link.channel.as_ref().map(Channel::peer) {
+            _ if id.is_probe() => {}
             None => self.record_link_error(link.replica, "connection timed out"),
             Some(None) => self.record_link_error(link.replica, "TLS handshake timed out"),
             Some(Some(_)) => {
@@ -149,7 +152,9 @@ impl EventLoop {
 
     pub(super) fn link_lost(&mut self, id: u64, reason: &str) {
         if let Some(link) = self.links.remove(&id) {
-            self.record_link_error(link.replica, reason);
+            if !LinkId(id).is_probe() {
+                self.record_link_error(link.replica, reason);
+            }
             self.reactor.close(link.fd);
             self.step(Event::Lost {
                 replica: link.replica,

@@ -161,7 +161,7 @@ impl FakeDevices {
 }
 
 impl Devices for FakeDevices {
-    fn resize(&self, _: VolumeId, size: u64) -> Result<(), DeviceError> {
+    fn resize(&self, _: VolumeId, size: u64, _: Duration) -> Result<(), DeviceError> {
         self.record(&format!("resize to {size}"));
         if *self.fixed_size.lock().unwrap() {
             return Err(DeviceError::NotResizable("it keeps its size".to_owned()));
@@ -387,6 +387,7 @@ impl World {
             forwards: false,
             secondaries: Vec::new(),
             limits: Limits::default(),
+            timeouts: stor_replication::engine::Timeouts::DEFAULT,
             volume,
             sector_size: 4096,
             wrapped_key: None,

@@ -1,10 +1,12 @@
 //! Faults that stall a volume although no process crashes. The status reports each one, and each has a
 //! remedy.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{PoolChange, VolumeState};
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
-use stor_tests::network::{Cut, DATA_PORT, Network, Traffic};
+use stor_tests::network::{self, Cut, DATA_PORT, Network, Traffic};
 use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, skip, wait};
@@ -112,5 +114,54 @@ fn hung_engine_is_reported() -> anyhow::Result<()> {
         process::resume(engine, &cluster.dir())?;
         cluster.wait_healthy()?;
         volume.detach(CLIENT)
+    })
+}
+
+/// Prints the stall for the benchmarks. `hung_replica_is_ejected_and_rejoins_when_resumed` does so for SIGSTOP.
+#[test]
+fn replica_behind_dropped_link_is_ejected() -> anyhow::Result<()> {
+    on_machines("a dropped link", |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(200)?;
+        let cuts = network::both_ways(CLIENT, &machine_of("s2"), Traffic::Data);
+        cluster.network()?.cut(cuts)?;
+        volume.wait_membership("s2", false)?;
+        writer.wait_for(200)?;
+        println!("link to s2 dropped: longest wait {:?}", writer.max_latency());
+        cluster.network()?.heal_all()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn silence_timeout_of_a_class_reaches_an_attached_volume() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let storctl = |command: &str| {
+            let (code, _, stderr) = cluster.storctl(&command.split(' ').collect::<Vec<_>>())?;
+            ensure!(code == 0, "{stderr}");
+            Ok(())
+        };
+        storctl("class create patient --silence-timeout=30s --request-timeout=2m")?;
+        let volume = Volume::create_with(cluster, "db1", volume::SIZE, &["s1", "s2"], |request| {
+            request.class = Some("patient".to_owned());
+        })?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(200)?;
+        let hanging = cluster.pid("s2").context("s2 is not running")?;
+        process::pause(hanging, &cluster.dir())?;
+        std::thread::sleep(Duration::from_secs(2));
+        writer.check_suspended(Duration::from_secs(2))?;
+        storctl("class set patient --silence-timeout=")?;
+        writer.wait_for(200)?;
+        println!(
+            "timeout lowered after 4 s: longest wait {:?}",
+            writer.max_latency()
+        );
+        volume.wait_membership("s2", false)?;
+        process::resume(hanging, &cluster.dir())?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

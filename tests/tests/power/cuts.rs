@@ -211,7 +211,7 @@ fn acknowledged_writes_survive_power_cut_without_controllers() -> anyhow::Result
         let (paused_pid, dir) = (machines.cluster.pid("s1"), machines.cluster.dir());
         let paused_pid = paused_pid.context("s1 is not running")?;
         process::pause(paused_pid, &dir)?;
-        // The engine detects an unresponsive replica within three seconds.
+        // The engine detects an unresponsive replica within two seconds.
         std::thread::sleep(std::time::Duration::from_secs(5));
         process::resume(paused_pid, &dir)?;
         load.wait_for(load.completed() + 300)?;

@@ -1,7 +1,7 @@
 //! `storctl class set`: changes the settings of a class.
 
 use clap::{ArgGroup, Args};
-use stor_api::objects::{ClassChange, ClassDetails as Class, ClassSpec};
+use stor_api::objects::{ClassChange, ClassDetails as Class, ClassRequest, ClassSpec};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -43,6 +43,22 @@ pub(crate) struct SetArgs {
     /// Logical sector size of new volumes: 512 or 4096
     #[arg(long, group = "change", value_name = "BYTES", value_parser = stor_api::size::parse_sector)]
     sector_size: Option<u32>,
+    /// Eject a replica that responds to nothing for this long: 500ms to 30s; '' for the default
+    #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
+    silence_timeout: Option<Timeout>,
+    /// Eject a replica that takes this long for a request: 6s to 2m, and at least twice the silence timeout; ''
+    /// for the default
+    #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
+    request_timeout: Option<Timeout>,
+}
+
+/// A timeout in milliseconds. `None` selects the default.
+#[derive(Clone, Copy, Debug)]
+struct Timeout(Option<u32>);
+
+fn timeout(text: &str) -> Result<Timeout, String> {
+    let millis = (!text.trim().is_empty()).then(|| stor_input::duration::milliseconds(text));
+    millis.transpose().map(Timeout).map_err(|error| error.to_string())
 }
 
 /// The value of `--scrub-days`. `None` selects the cluster setting.
@@ -75,6 +91,8 @@ impl SetArgs {
         change.together.clone_from(&self.together);
         change.scrub_days = self.scrub_days.map(|days| days.0);
         change.sector_size = self.sector_size;
+        change.silence_timeout_ms = self.silence_timeout.map(|timeout| timeout.0);
+        change.request_timeout_ms = self.request_timeout.map(|timeout| timeout.0);
         change
     }
 }
@@ -96,14 +114,17 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     context
         .out
         .object(&class, |_| format!("class {name} {result}\n"))?;
-    for remark in effects_on_volumes(&before.into(), &class) {
+    for remark in effects_on_volumes(&before, &class) {
         context.out.remark(&remark);
     }
     Ok(())
 }
 
 /// Describes what the change means for the existing volumes of the class.
-fn effects_on_volumes(before: &ClassSpec, class: &Class) -> Vec<String> {
+fn effects_on_volumes(before: &ClassRequest, class: &Class) -> Vec<String> {
+    let timeouts = |spec: &ClassRequest| (spec.silence_timeout_ms, spec.request_timeout_ms);
+    let has_new_timeouts = timeouts(before) != timeouts(&class.spec);
+    let before = &ClassSpec::from(before.clone());
     let after = &ClassSpec::from(class.spec.clone());
     let volumes = match class.volumes {
         0 => return Vec::new(),
@@ -127,6 +148,9 @@ fn effects_on_volumes(before: &ClassSpec, class: &Class) -> Vec<String> {
     }
     if after.scrub_days != before.scrub_days {
         remarks.push(format!("the scrub interval applies to {volumes} immediately"));
+    }
+    if has_new_timeouts {
+        remarks.push(format!("the timeouts apply to {volumes} immediately"));
     }
     remarks
 }
@@ -161,6 +185,10 @@ mod tests {
             ]),
             r#"{"pool":"","tags":[],"transport":"","spread":"","scrub_days":null}"#
         );
+        assert_eq!(
+            json(&["--silence-timeout=2.5s", "--request-timeout="]),
+            r#"{"silence_timeout_ms":2500,"request_timeout_ms":null}"#
+        );
         assert_eq!(parse(&[]).unwrap_err().exit_code(), 2);
     }
 
@@ -171,7 +199,7 @@ mod tests {
             let mut class = Class::default();
             class.spec = parse(&[flag]).unwrap().apply_to(before.clone()).into();
             class.volumes = volumes;
-            effects_on_volumes(&before, &class).join("\n")
+            effects_on_volumes(&before.clone().into(), &class).join("\n")
         };
         assert_eq!(effects("--spread=zone", 0), "");
         assert!(effects("--spread=zone", 2).ends_with("volume set VOLUME --class gold`"));

@@ -255,6 +255,7 @@ impl Apply<'_> {
     pub(super) async fn create_class(&mut self, spec: &StoredClassSpec) -> ApplyResult {
         let object = Object::new(Kind::Class, &spec.name);
         self.require_sector_size_support(spec.sector_size, &object)?;
+        self.require_timeout_support(spec.timeouts, &object)?;
         if let Some(class) = load::class(self.conn, &spec.name).await? {
             if class.spec == *spec {
                 return Ok(Outcome::Unchanged);
@@ -278,9 +279,14 @@ impl Apply<'_> {
             .bind(&spec.affinity)
             .bind(spec.scrub_days)
             .bind(spec.sector_size)
+            .bind(json(&spec.timeouts)?)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
+        // Volumes may remain from a deleted class of this name.
+        if !spec.timeouts.is_default() {
+            self.publish_timeouts(&spec.name).await?;
+        }
         self.event(
             Severity::Info,
             "class-created",
@@ -299,6 +305,9 @@ impl Apply<'_> {
         expect_revision(&object, expect, class.revision)?;
         if self.dry_run {
             return Ok(Outcome::Changed);
+        }
+        if !class.spec.timeouts.is_default() {
+            self.publish_timeouts(name).await?;
         }
         sqlx::query(sql::DELETE_CLASS)
             .bind(name)
@@ -358,6 +367,9 @@ fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String
     ];
     if current.sector_size != spec.sector_size {
         return "it has another sector size".to_owned();
+    }
+    if current.timeouts != spec.timeouts {
+        return "it has other timeouts".to_owned();
     }
     if current.scrub_days != spec.scrub_days {
         return match current.scrub_days {

@@ -133,10 +133,10 @@ impl Apply<'_> {
         let (volume, object) = self.volume_to_change(name, expect).await?;
         ensure_verified(&volume)?;
         ensure_available(&volume)?;
-        if load::class(self.conn, class).await?.is_none() {
+        let Some(new) = load::class(self.conn, class).await? else {
             let object = Object::new(Kind::Class, class);
             return Err(Rejected::NotFound { object }.into());
-        }
+        };
         let spec = volume.spec.with_class(class);
         if spec == volume.spec && volume.pinned_class.is_none() {
             return Ok(Outcome::Unchanged);
@@ -151,6 +151,11 @@ impl Apply<'_> {
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
+        if new.spec.timeouts != volume.timeouts {
+            for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
+                self.touch(node).await?;
+            }
+        }
         let message = if spec == volume.spec {
             format!("The current rules of class {class} were applied to volume {name}.")
         } else {

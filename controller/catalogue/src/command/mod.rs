@@ -38,8 +38,8 @@ pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewTimeline};
 pub use schedule::{Retention, RunBatch, ScheduleRun, StoredScheduleSpec, Target};
 pub use snapshot::{CloneSpec, NewSnapshot, Restore, RollBack};
 pub use volume::{
-    ForcedDelete, NewVolume, Placement, RateLimits, ReplicaCount, StoredClassSpec, StoredVolumeSpec,
-    VolumeFormat,
+    ClassTimeouts, ForcedDelete, NewVolume, Placement, RateLimits, ReplicaCount, StoredClassSpec,
+    StoredVolumeSpec, VolumeFormat,
 };
 
 /// The client on whose behalf a command is proposed.

@@ -12,6 +12,24 @@ pub struct RateLimits {
     pub bytes: Option<u64>,
 }
 
+/// How long the engines of a class wait for a replica, in milliseconds. `None` selects the default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ClassTimeouts {
+    /// The limit for a replica that responds to nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silence_ms: Option<u32>,
+    /// The limit for one request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_ms: Option<u32>,
+}
+
+impl ClassTimeouts {
+    /// Whether neither timeout is set.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The settings of a class; see [`super::Action::CreateClass`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredClassSpec {
@@ -37,11 +55,15 @@ pub struct StoredClassSpec {
     /// Sector size of new volumes, unless it is the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
+    /// The timeouts for the replicas of its volumes.
+    #[serde(default, skip_serializing_if = "ClassTimeouts::is_default")]
+    pub timeouts: ClassTimeouts,
 }
 
 impl StoredClassSpec {
     /// Describes each setting that differs from `old`, as in "replicas from 2 to 3".
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
+        let millis = |ms: u32| format!("{ms} ms");
         let settings = |spec: &Self| {
             [
                 ("replicas", Some(spec.replicas.to_string())),
@@ -52,6 +74,8 @@ impl StoredClassSpec {
                 ("together", spec.affinity.clone()),
                 ("sector size", spec.sector_size.map(|size| size.to_string())),
                 ("scrub days", spec.scrub_days.map(|days| days.to_string())),
+                ("silence timeout", spec.timeouts.silence_ms.map(millis)),
+                ("request timeout", spec.timeouts.request_ms.map(millis)),
             ]
         };
         let shown = |value: Option<String>| value.unwrap_or_else(|| "unset".to_owned());

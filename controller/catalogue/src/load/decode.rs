@@ -121,6 +121,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 affinity: row.try_get("together")?,
                 scrub_days: row.try_get("scrub_days")?,
                 sector_size: row.try_get("sector_size")?,
+                timeouts: json(row, "timeouts")?,
             },
             volumes: row.try_get("volumes")?,
             revision: row.try_get("revision")?,
@@ -195,6 +196,7 @@ impl FromRow<'_, SqliteRow> for Volume {
                 explicit: row.try_get("min_in_sync_explicit")?,
                 target: row.try_get("min_in_sync_target")?,
             },
+            timeouts: json(row, "timeouts")?,
             limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,

@@ -176,6 +176,7 @@ async fn replaying_the_log_produces_the_same_database() {
         affinity: None,
         scrub_days: None,
         sector_size: None,
+        timeouts: ClassTimeouts::default(),
     }))
     .await
     .unwrap();

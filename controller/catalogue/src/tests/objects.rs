@@ -131,6 +131,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
             affinity: None,
             scrub_days: None,
             sector_size: None,
+            timeouts: ClassTimeouts::default(),
         })
     };
     assert_eq!(c.run(class(3, Some("fuse"))).await, Ok(Outcome::Created));

@@ -3,7 +3,7 @@
 use super::fixture::{GIB, attach, observed, row, volume, with_volume};
 use super::replicas::{add, place_on_s3, with_third_node};
 use super::*;
-use crate::feature_version::FAULT_RECOVERY;
+use crate::feature_version::{CLASS_TIMEOUTS, FAULT_RECOVERY};
 
 fn cordon(name: &str, cordoned: bool) -> Action {
     Action::CordonNode {
@@ -37,6 +37,7 @@ fn gold(replicas: u8, scrub_days: Option<u16>) -> StoredClassSpec {
         affinity: None,
         scrub_days,
         sector_size: None,
+        timeouts: ClassTimeouts::default(),
     }
 }
 
@@ -167,4 +168,54 @@ async fn placement_controls_require_all_controllers_to_be_upgraded() {
     };
     c.run(set).await.unwrap();
     assert_eq!(c.volume("v1").await.min_in_sync_policy.explicit, None);
+}
+
+fn gold_with_silence(silence_ms: u32) -> StoredClassSpec {
+    let mut spec = gold(2, None);
+    spec.timeouts.silence_ms = Some(silence_ms);
+    spec
+}
+
+#[tokio::test]
+async fn every_change_of_timeouts_reaches_the_attached_volume() {
+    let mut c = with_volume().await;
+    row(c.run(Action::Attach(attach(1, "k1", 0))).await);
+    c.run(Action::CreateClass(gold_with_silence(1000))).await.unwrap();
+    let apply = Action::ChangeVolumeClass {
+        name: "v1".into(),
+        expect: None,
+        class: "gold".into(),
+    };
+    let delete = Action::DeleteClass {
+        name: "gold".into(),
+        expect: None,
+    };
+    for (action, expected) in [
+        (apply, Some(1000)),
+        (change_class(gold_with_silence(2000)), Some(2000)),
+        (delete, None),
+        (Action::CreateClass(gold_with_silence(3000)), Some(3000)),
+    ] {
+        c.run(action).await.unwrap();
+        let volume = c.volume("v1").await;
+        assert_eq!(
+            (volume.timeouts.silence_ms, volume.pinned_class),
+            (expected, None)
+        );
+        assert_eq!(c.desired("k1").await, c.index, "the engine must be notified");
+    }
+}
+
+#[tokio::test]
+async fn timeouts_require_all_controllers_to_be_upgraded() {
+    let mut c = with_volume().await;
+    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
+    let to = CLASS_TIMEOUTS - 1;
+    c.run(Action::RaiseFeatureVersion { to }).await.unwrap();
+    c.run(Action::CreateClass(gold(2, None))).await.unwrap();
+    let spec = gold_with_silence(1000);
+    for action in [Action::CreateClass(spec.clone()), change_class(spec)] {
+        let rejected = c.run(action).await.unwrap_err().to_string();
+        assert!(rejected.contains("every controller is upgraded"), "{rejected}");
+    }
 }

@@ -7,6 +7,7 @@
 pub mod accept_rollback;
 pub mod backup;
 mod class_change;
+pub mod class_timeouts;
 mod error;
 pub mod io;
 pub mod lookup;

@@ -1,4 +1,4 @@
-use stor_catalogue::command::StoredClassSpec;
+use stor_catalogue::command::{ClassTimeouts, StoredClassSpec};
 use stor_catalogue::snapshot::{SnapshotReplica, SnapshotReplicaPhase};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
@@ -373,6 +373,7 @@ fn class_change_keeps_the_online_replica() {
         affinity: None,
         scrub_days: None,
         sector_size: None,
+        timeouts: ClassTimeouts::default(),
     };
     for offline_index in [0, 1] {
         let mut nodes = vec![node("s1", &[]), node("s2", &[])];

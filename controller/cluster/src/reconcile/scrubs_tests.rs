@@ -109,6 +109,7 @@ fn class_overrides_scrub_interval() {
             affinity: None,
             scrub_days: days,
             sector_size: None,
+            timeouts: stor_catalogue::command::ClassTimeouts::default(),
         },
         volumes: 1,
         revision: 1,

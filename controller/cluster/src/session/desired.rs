@@ -343,6 +343,8 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
         wrapped_key: format
             .and_then(|format| format.wrapped_key.clone())
             .unwrap_or_default(),
+        silence_timeout_ms: volume.timeouts.silence_ms,
+        request_timeout_ms: volume.timeouts.request_ms,
         max_iops: volume.limits.requests.unwrap_or(0),
         max_bytes_per_second: volume.limits.bytes.unwrap_or(0),
     })

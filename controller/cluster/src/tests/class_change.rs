@@ -14,6 +14,7 @@ pub(super) fn class(replicas: u8, tag: &str) -> StoredClassSpec {
         affinity: None,
         scrub_days: None,
         sector_size: None,
+        timeouts: ClassTimeouts::default(),
     }
 }
 

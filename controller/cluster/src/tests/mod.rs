@@ -52,6 +52,7 @@ pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_ca
         rolling_back: false,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
+        timeouts: ClassTimeouts::default(),
         pinned_class: None,
         min_in_sync_policy: stor_catalogue::row::MinInSyncPolicy::default(),
         format: VolumeFormat::default(),

@@ -235,7 +235,7 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "class-delete",
         label: "Delete",
         title: "Delete the class {class}",
-        description: "Its volumes are not changed.",
+        description: "Its volumes keep their placement.",
         operation: "classes_delete",
         request: "DELETE /classes/{class}",
         command: "class delete {class}",

@@ -6,10 +6,11 @@ use stor_api::name;
 use stor_api::objects::{ClassChange, ClassDetails, ClassRequest, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::StoredClassSpec;
-use stor_catalogue::feature_version::{PLACEMENT_CONTROLS, VOLUME_FORMATS};
+use stor_catalogue::feature_version::{CLASS_TIMEOUTS, PLACEMENT_CONTROLS, VOLUME_FORMATS};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Rejected, load};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::class_timeouts;
 use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::operations::volume_format::check_sector_size;
 use stor_cluster::placement::DEFAULT_REPLICAS;
@@ -69,13 +70,22 @@ pub(super) async fn create(
 ) -> HandlerResult {
     let name = spec.name.clone();
     let spec = validate(spec)?;
-    let version = spec.sector_size.map_or(0, |_| VOLUME_FORMATS);
+    let version = required_version(&spec);
     let action = Action::CreateClass(spec);
     check_supported(&ctx, version, &action).await?;
     change(&ctx, options, action, format!("create class {name}"), |outcome| {
         show_class(&ctx, &name, created(&outcome))
     })
     .await
+}
+
+/// The feature version that the settings of a class need.
+fn required_version(spec: &StoredClassSpec) -> u32 {
+    if spec.timeouts.is_default() {
+        spec.sector_size.map_or(0, |_| VOLUME_FORMATS)
+    } else {
+        CLASS_TIMEOUTS
+    }
 }
 
 fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
@@ -107,13 +117,14 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
         affinity: spec.together,
         scrub_days: spec.scrub_days,
         sector_size: check_sector_size(spec.sector_size)?,
+        timeouts: class_timeouts::check(spec.silence_timeout_ms, spec.request_timeout_ms)?,
     })
 }
 
 /// Change a class.
 ///
 /// Existing volumes keep their replica count and placement rules until the class is applied to them again. The
-/// scrub interval applies to them immediately, and the transport when they are next attached.
+/// scrub interval and the timeouts apply to them immediately, and the transport when they are next attached.
 #[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
     request_body = ClassChange, responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
 pub(super) async fn set(
@@ -129,8 +140,10 @@ pub(super) async fn set(
         let row = row.ok_or_else(|| Failure::not_found(Kind::Class, &name))?;
         let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
         changed.sector_size = update.sector_size.or(row.spec.sector_size);
+        changed.silence_timeout_ms = update.silence_timeout_ms.unwrap_or(row.spec.timeouts.silence_ms);
+        changed.request_timeout_ms = update.request_timeout_ms.unwrap_or(row.spec.timeouts.request_ms);
         let spec = validate(changed)?;
-        let version = spec.sector_size.map_or(PLACEMENT_CONTROLS, |_| VOLUME_FORMATS);
+        let version = required_version(&spec).max(PLACEMENT_CONTROLS);
         let changes = spec.changes_from(&row.spec);
         // The command replaces all settings, so it must not overwrite a concurrent change.
         let action = Action::ChangeClass {
@@ -163,7 +176,7 @@ pub(super) async fn set(
     }
 }
 
-/// Delete a class. Volumes that were created from it are not changed.
+/// Delete a class. Its volumes keep their placement, and return to the default timeouts.
 #[utoipa::path(delete, path = "/api/v1/classes/{class}", operation_id = "classes_delete", tag = "classes", params(("class" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(

@@ -214,6 +214,13 @@ pub struct ClassRequest {
     /// Logical sector size of new volumes in bytes, 512 or 4096. Default: 4096.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
+    /// Milliseconds after which a replica that responds to nothing is ejected, 500 to 30000. Default: 1500.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silence_timeout_ms: Option<u32>,
+    /// Milliseconds after which a replica that has not completed a request is ejected, 6000 to 120000 and at
+    /// least twice the silence timeout. Default: 10000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_timeout_ms: Option<u32>,
 }
 
 impl From<ClassSpec> for ClassRequest {
@@ -228,6 +235,8 @@ impl From<ClassSpec> for ClassRequest {
             together: spec.together,
             scrub_days: spec.scrub_days,
             sector_size: None,
+            silence_timeout_ms: None,
+            request_timeout_ms: None,
         }
     }
 }

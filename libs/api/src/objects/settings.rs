@@ -5,6 +5,11 @@ use utoipa::ToSchema;
 
 use super::ClassSpec;
 
+/// The silence timeout of a volume whose class sets none, in milliseconds.
+pub const DEFAULT_SILENCE_TIMEOUT_MS: u32 = 1500;
+/// The request timeout of a volume whose class sets none, in milliseconds.
+pub const DEFAULT_REQUEST_TIMEOUT_MS: u32 = 10_000;
+
 /// Request to change a class. Absent fields are not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -39,6 +44,22 @@ pub struct ClassChange {
     /// Logical sector size of new volumes in bytes, 512 or 4096.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
+    /// Silence timeout in milliseconds, 500 to 30000. Null selects the default.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[schema(value_type = Option<u32>)]
+    pub silence_timeout_ms: Option<Option<u32>>,
+    /// Request timeout in milliseconds, 6000 to 120000. Null selects the default.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[schema(value_type = Option<u32>)]
+    pub request_timeout_ms: Option<Option<u32>>,
 }
 
 /// Wraps a field that is present in `Some`, which distinguishes null from an absent field.

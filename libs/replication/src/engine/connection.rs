@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::message::{Message, Purpose};
 use super::peer::{Link, Peer};
 use super::resync::full_source::NoSpaceRetry;
-use super::{Command, Engine, FailReason, IDLE_TICK, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE};
+use super::{Command, Engine, FailReason, IDLE_TICK, KEEPALIVE_TIMEOUT, LinkId};
 use crate::bitmap::Bitmap;
 use crate::body::Payload;
 use crate::ids::{Loss, OpId, ReplicaId};
@@ -52,7 +52,7 @@ impl<P: Payload> Engine<P> {
                     alive,
                     ..
                 } => {
-                    let late = now.since(connected_at) > REQUEST_DEADLINE;
+                    let late = now.since(connected_at) > peer.timeouts.request;
                     let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         out.push(Command::Disconnect { replica, link });
@@ -66,17 +66,11 @@ impl<P: Payload> Engine<P> {
                     let late = peer
                         .sent
                         .values()
-                        .any(|sent| now.since(sent.at) > REQUEST_DEADLINE);
+                        .any(|sent| now.since(sent.at) > peer.timeouts.request);
                     let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         peer.fault = late.then_some(EjectReason::TimedOut).or(peer.fault);
-                        let pending = peer
-                            .sent
-                            .values()
-                            .filter(|sent| sent.purpose.survives_reconnect());
-                        let pending = pending.count() as u64;
-                        peer.timed_out |= pending > 0;
-                        peer.counters.errors += pending;
+                        peer.record_timeout();
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
                     } else if undersized && peer.resync_at <= now {
@@ -276,6 +270,7 @@ impl<P: Payload> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
+        peer.end_probe(replica, out);
         peer.update_stall(now);
         let since = peer.down_since().unwrap_or(now);
         peer.link = Link::Down {

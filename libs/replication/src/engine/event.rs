@@ -2,7 +2,7 @@
 
 #[cfg(doc)]
 use super::Engine;
-use super::SnapshotTask;
+use super::{SnapshotTask, Timeouts};
 use crate::body::Body;
 use crate::extents::Extent;
 use crate::ids::{IoId, ReplicaId};
@@ -14,6 +14,21 @@ use crate::wire::Header;
 /// Identifies one connection attempt to a replica. Never reused within an engine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
+
+impl LinkId {
+    /// Drivers use the highest byte of an ID for their own purposes.
+    const PROBE: u64 = 1 << 48;
+
+    pub(super) fn probe(number: u64) -> Self {
+        Self(Self::PROBE | number)
+    }
+
+    /// Returns whether this is a short connection that only checks whether the replica is alive. It exists
+    /// beside the replica's main connection, and its end is not an error.
+    pub fn is_probe(self) -> bool {
+        self.0 & Self::PROBE != 0
+    }
+}
 
 /// A client I/O request. The driver checks that ranges are inside the volume and aligned to its logical
 /// sector size. Request IDs are below 2^62.
@@ -95,6 +110,8 @@ pub enum Event<P> {
     Snapshot(Option<SnapshotTask>),
     /// The scrub that the catalogue currently requests, or `None` if no scrub is requested.
     Scrub(Option<ScrubTask>),
+    /// The timeouts of the volume's class. They also apply to pending requests.
+    Timeouts(Timeouts),
     /// Requests a clean shutdown.
     Stop,
     /// The time returned by [`Engine::deadline`] was reached.

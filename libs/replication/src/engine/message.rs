@@ -128,6 +128,8 @@ impl<P: Payload> Engine<P> {
         let copy = ready.map(|link| (link, sent.clone()));
         peer.sent.insert(op, sent);
         if let Some((link, sent)) = copy {
+            // Wake up in time to ping a replica that does not respond.
+            self.advance_at = self.advance_at.min(now + self.timeouts.silence / 4);
             self.emit(replica, link, op, sent, out);
         }
     }
@@ -183,6 +185,7 @@ impl<P: Payload> Engine<P> {
             return;
         }
         peer.last_response = now;
+        peer.end_probe(replica, out);
         let Some(sent) = peer.sent.remove(&header.op) else {
             return;
         };

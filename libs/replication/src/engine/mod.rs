@@ -30,10 +30,12 @@ mod message;
 mod peer;
 mod resync;
 mod scrub;
+mod silence;
 mod snapshot;
 mod start;
 mod state;
 mod stop;
+mod timeouts;
 mod wait_reason;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,6 +62,7 @@ pub use faults::ReplicaFault;
 pub use scrub::{COMPARISON_TIMEOUT, ScrubStatus};
 pub use snapshot::{QUIESCE_TIMEOUT, SnapshotStage, SnapshotTask};
 pub use state::{Counters, FailReason, Progress, ReplicaCounters, State};
+pub use timeouts::Timeouts;
 
 /// An in-sync replica is removed after being disconnected for this long. A satellite restart takes less. A
 /// writer notices a stall of half a second but does not time out.
@@ -68,11 +71,9 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
 pub const START_GRACE: Duration = Duration::from_secs(30);
 // A replica that is removed without being reached may have just granted a lease, which must have expired.
 const _: () = assert!(START_GRACE.as_millis() > crate::time::LEASE.as_millis());
-/// A replica is removed if a request is pending for this long, even if it responds to keepalives (slow disk).
+/// The default of [`Timeouts::request`].
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
-/// A connection is considered lost if a keepalive is pending and nothing was received for this long,
-/// regardless of other requests in flight. This detects a stopped process, a dead machine or a network
-/// failure.
+/// The timeout of a connection attempt, and the minimum of [`Timeouts::connection`].
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timer interval while the engine has work in progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -127,6 +128,7 @@ pub struct Engine<P> {
     row: VolumeRow,
     inherited_client: bool,
     local: Option<ReplicaId>,
+    timeouts: Timeouts,
     phase: Phase,
     peers: BTreeMap<ReplicaId, Peer<P>>,
     /// Mask of the replicas that must acknowledge a write: the in-sync set and a joining replica.
@@ -186,6 +188,7 @@ impl<P: Payload> Engine<P> {
             epoch: row.view.epoch,
             inherited_client,
             local,
+            timeouts: Timeouts::DEFAULT,
             phase: Phase::Starting { since: now },
             peers: BTreeMap::new(),
             required: 0,
@@ -269,6 +272,14 @@ impl<P: Payload> Engine<P> {
     pub fn step(&mut self, now: Time, event: Event<P>, out: &mut Vec<Command<P>>) {
         match event {
             Event::Submit { io, request } => self.submit(now, io, request, out),
+            Event::Connected { replica, link } if link.is_probe() => self.probe_connected(replica, link, out),
+            Event::Lost { replica, link } if link.is_probe() => self.probe_lost(now, replica, link),
+            Event::Response {
+                replica,
+                link,
+                header,
+                ..
+            } if link.is_probe() => self.on_probe_response(now, replica, link, &header, out),
             Event::Connected { replica, link } => self.connected(now, replica, link, out),
             Event::Lost { replica, link } => self.link_lost(now, replica, link, out),
             Event::Response {
@@ -289,6 +300,7 @@ impl<P: Payload> Engine<P> {
             }
             Event::Snapshot(task) => self.snapshots.set_task(task),
             Event::Scrub(task) => self.scrubs.set_task(task),
+            Event::Timeouts(timeouts) => self.set_timeouts(timeouts, out),
             Event::Stop => self.begin_stop(now),
             Event::Tick => self.needs_advance |= now >= self.advance_at,
         }
@@ -305,6 +317,7 @@ impl<P: Payload> Engine<P> {
         match self.phase {
             Phase::Starting { .. } | Phase::Active | Phase::Stopping { .. } => {
                 self.poll_links(now, out);
+                self.poll_silence(now, out);
                 self.remove_unreachable(now, out);
                 self.start_when_ready(now, out);
                 self.poll_repairs(now, out);
@@ -322,10 +335,11 @@ impl<P: Payload> Engine<P> {
         let busy =
             state != State::Serving || in_transition || self.row.replicas.values().any(|m| m.pending_removal);
         let busy = busy || self.snapshots.is_busy();
-        let keepalive_deadline = self.peers.values().filter_map(Peer::keepalive_deadline).min();
+        let keepalives = self.peers.values().filter_map(Peer::keepalive_deadline);
+        let timeout = keepalives.chain(self.silence_deadline(now)).min();
         let next = now + if busy { TICK } else { IDLE_TICK };
-        // Wake up exactly when a keepalive times out, because writes are waiting for that replica.
-        self.advance_at = keepalive_deadline.map_or(next, |at| at.clamp(now, next));
+        // Wake up exactly at a timeout, because client requests may be waiting for that replica.
+        self.advance_at = timeout.map_or(next, |at| at.clamp(now, next));
         if self.reported_state.as_ref() != Some(&state) {
             self.reported_state = Some(state);
             out.push(Command::StateChanged);

@@ -8,8 +8,9 @@ use super::connection::MIN_RECONNECT_DELAY;
 use super::faults::Latency;
 use super::message::{Purpose, Sent};
 use super::resync::Resync;
+use super::silence::Probe;
 use super::state::ReplicaCounters;
-use super::{Command, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE, UNREACHABLE_AFTER};
+use super::{Command, LinkId, REQUEST_DEADLINE, Timeouts, UNREACHABLE_AFTER};
 use crate::authorization::AttachTokenRejection;
 use crate::ids::{CacheId, Loss, Milestone, OpId, ReplicaId};
 use crate::time::Time;
@@ -59,6 +60,10 @@ pub(super) struct Peer<P> {
     /// The replica's bit in replica masks.
     pub(super) bit: u16,
     pub(super) link: Link,
+    /// A copy of the engine's timeouts.
+    pub(super) timeouts: Timeouts,
+    pub(super) probe: Option<Probe>,
+    pub(super) last_probe_response: Time,
     pub(super) retry: Duration,
     pub(super) sent: BTreeMap<OpId, Sent<P>>,
     pub(super) lease: Time,
@@ -107,13 +112,16 @@ pub(super) struct Peer<P> {
 }
 
 impl<P> Peer<P> {
-    pub(super) fn new(now: Time, bit: u16) -> Self {
+    pub(super) fn new(now: Time, bit: u16, timeouts: Timeouts) -> Self {
         Self {
             bit,
             link: Link::Down {
                 since: now,
                 retry_at: now,
             },
+            timeouts,
+            probe: None,
+            last_probe_response: Time::default(),
             retry: MIN_RECONNECT_DELAY,
             sent: BTreeMap::new(),
             lease: Time::default(),
@@ -176,10 +184,10 @@ impl<P> Peer<P> {
 
     /// Returns whether the replica needs polling more often than once per second.
     pub(super) fn needs_fast_tick(&self) -> bool {
-        !self.is_open() || self.resync.is_some() || self.fault.is_some()
+        !self.is_responsive() || self.resync.is_some() || self.fault.is_some()
     }
 
-    /// Returns whether the replica has been unreachable for `grace`.
+    /// Returns whether the replica has been unreachable for `grace`, or is silent on an open connection.
     ///
     /// A replica that responds while preparing its promise is not offline: it waits for I/O or a lease of an
     /// older epoch to end. An established connection alone does not prove this, because the kernel also
@@ -195,11 +203,11 @@ impl<P> Peer<P> {
                 connected_at,
                 alive: true,
                 ..
-            } => now.since(connected_at) >= REQUEST_DEADLINE,
+            } => now.since(connected_at) >= self.timeouts.request,
             Link::Opening {
                 since, connected_at, ..
             } => now.since(since) >= grace && now.since(connected_at) >= UNREACHABLE_AFTER,
-            Link::Open { .. } => false,
+            Link::Open { .. } => self.is_silent(now),
         }
     }
 
@@ -232,7 +240,7 @@ impl<P> Peer<P> {
 
     /// Returns the reason, other than being offline, why the replica should leave the in-sync set.
     pub(super) fn failure(&self, now: Time) -> Option<EjectReason> {
-        let late = |since: Time| now.since(since) > REQUEST_DEADLINE;
+        let late = |since: Time| now.since(since) > self.timeouts.request;
         let stalled = self.stall.is_some() && self.is_open() && self.stalled_since().is_some_and(late);
         self.fault.or(stalled.then_some(EjectReason::TimedOut))
     }
@@ -240,10 +248,27 @@ impl<P> Peer<P> {
     /// Returns the time at which the connection times out, if a keepalive is pending.
     pub(super) fn keepalive_deadline(&self) -> Option<Time> {
         let is_keepalive = |sent: &Sent<P>| matches!(sent.purpose, Purpose::Ping | Purpose::Keepalive);
-        self.sent
+        let since = self
+            .quiet_since()
+            .filter(|_| self.sent.values().any(is_keepalive))?;
+        Some(since + self.timeouts.connection())
+    }
+
+    /// Returns the time since which a message has been pending and nothing has arrived.
+    pub(super) fn quiet_since(&self) -> Option<Time> {
+        let oldest = self.sent.values().map(|sent| sent.at).min()?;
+        Some(oldest.max(self.last_response))
+    }
+
+    /// Counts the pending requests as failed, because the engine gives up the connection.
+    pub(super) fn record_timeout(&mut self) {
+        let pending = self
+            .sent
             .values()
-            .any(is_keepalive)
-            .then(|| self.last_response + KEEPALIVE_TIMEOUT)
+            .filter(|sent| sent.purpose.survives_reconnect());
+        let pending = pending.count() as u64;
+        self.timed_out |= pending > 0;
+        self.counters.errors += pending;
     }
 
     /// Returns the time since which the replica has been unusable, or `None` if it is open.
@@ -267,6 +292,7 @@ impl<P> Peer<P> {
     }
 
     pub(super) fn close(&mut self, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+        self.end_probe(replica, out);
         if let Some(link) = self.link_id() {
             out.push(Command::Disconnect { replica, link });
         }

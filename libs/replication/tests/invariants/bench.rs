@@ -440,13 +440,17 @@ impl Rig {
         for command in out {
             match command {
                 engine::Command::Connect { replica, link } => {
-                    self.links.insert(replica, link);
+                    if !link.is_probe() {
+                        self.links.insert(replica, link);
+                    }
                     if !self.offline.contains(&replica) {
                         self.step(engine::Event::Connected { replica, link });
                     }
                 }
                 engine::Command::Disconnect { replica, link } => {
-                    self.closed.push(replica);
+                    if !link.is_probe() {
+                        self.closed.push(replica);
+                    }
                     self.sent.retain(|sent| sent.link != link);
                 }
                 engine::Command::Send {

@@ -1,8 +1,10 @@
 //! Unresponsive and slow replicas. A replica that does not respond to keepalives is removed quickly. One that
 //! responds, but has a slow disk or is preparing its promise, gets the full request deadline of ten seconds.
 
+use std::time::Duration;
+
 use stor_replication::body::Body;
-use stor_replication::engine::{KEEPALIVE_TIMEOUT, REQUEST_DEADLINE, Request, UNREACHABLE_AFTER};
+use stor_replication::engine::{Event, REQUEST_DEADLINE, Request, Timeouts};
 use stor_replication::volume_row::{Change, EjectReason};
 use stor_replication::wire::{Kind, Status};
 
@@ -28,7 +30,7 @@ fn time_to_removal(rig: &mut Rig, limit: u64, filter: impl Fn(&super::bench::Sen
 }
 
 #[test]
-fn unresponsive_replica_is_removed_after_keepalive_timeout_despite_writes() {
+fn unresponsive_replica_is_removed_after_silence_timeout_despite_writes() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.run(1000);
     rig.write(1, block(0));
@@ -36,10 +38,10 @@ fn unresponsive_replica_is_removed_after_keepalive_timeout_despite_writes() {
     let waited = time_to_removal(&mut rig, 20_000, |sent| sent.replica != B).expect("a removal is proposed");
     assert_eq!(removal_reason(&rig), Some(EjectReason::Unreachable));
     assert!(
-        waited >= KEEPALIVE_TIMEOUT.as_millis(),
-        "removed after {waited} ms, before the keepalive timeout"
+        waited >= Timeouts::DEFAULT.silence.as_millis(),
+        "removed after {waited} ms, before the silence timeout"
     );
-    let max_wait = (KEEPALIVE_TIMEOUT + UNREACHABLE_AFTER).as_millis() + 300;
+    let max_wait = Timeouts::DEFAULT.silence.as_millis() + 50;
     assert!(waited <= max_wait, "removed too late, after {waited} ms");
     rig.decide();
     rig.run_if(100, |sent| sent.replica != B);
@@ -111,4 +113,80 @@ fn keepalive_before_the_promise_does_not_renew_the_lease() {
     );
     rig.run(100);
     assert!(rig.is_done(1), "the read must complete once B has promised");
+}
+
+#[test]
+fn silence_counts_from_the_first_request_of_an_idle_volume() {
+    for idle in (0..2500).step_by(170) {
+        let mut rig = Rig::serving(row(&[A, B], &[], 1));
+        rig.run(8000);
+        rig.run_if(idle, |sent| sent.replica != B);
+        rig.write(1, block(0));
+        let waited = time_to_removal(&mut rig, 5000, |sent| sent.replica != B);
+        assert!(waited.is_some_and(|waited| waited <= 1550), "{idle}: {waited:?}");
+    }
+}
+
+#[test]
+fn probe_response_prevents_the_removal_but_grants_no_lease() {
+    let mut rig = Rig::new(row(&[A, B], &[], 1), true, Some(A));
+    rig.run(1000);
+    let behind_full_queue = |sent: &super::bench::Sent| sent.replica != B || sent.link.is_probe();
+    rig.write(1, block(0));
+    rig.run_if(1200, behind_full_queue);
+    rig.read(2, block(1));
+    rig.run_if(1500, behind_full_queue);
+    assert!(!rig.is_done(2), "the lease of B has expired");
+    rig.run(100);
+    assert!(rig.is_done(1) && rig.is_done(2));
+    assert_eq!((rig.proposed, rig.closed), (vec![], vec![]));
+}
+
+#[test]
+fn replicas_that_return_one_after_the_other_are_kept() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.write(1, block(0));
+    rig.run_if(2000, |_| false);
+    rig.run_if(400, |sent| sent.replica == A);
+    rig.run(100);
+    assert!(rig.is_done(1));
+    assert_eq!((rig.proposed, rig.closed), (vec![], vec![]));
+}
+
+#[test]
+fn pause_of_the_engine_is_not_silence_of_a_replica() {
+    for before_pause in [100, 500, 1000] {
+        let mut rig = Rig::serving(row(&[A, B], &[], 1));
+        rig.write(1, block(0));
+        rig.run_if(before_pause, |sent| sent.replica == A);
+        rig.now = rig.now + Duration::from_millis(1400);
+        rig.run_if(400, |sent| sent.replica == A);
+        rig.run(100);
+        assert!(rig.is_done(1));
+        assert_eq!(rig.proposed, []);
+    }
+}
+
+#[test]
+fn pending_removal_of_a_silent_replica_is_cancelled_only_when_it_responds() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.write(1, block(0));
+    rig.run_if(2800, |sent| sent.replica == A);
+    assert_eq!(rig.proposed.len(), 1);
+    assert!(!rig.is_done(1));
+    rig.run(100);
+    assert!(rig.proposed[1].1.withdraws());
+}
+
+#[test]
+fn changed_timeouts_apply_to_pending_requests() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.write(1, block(0));
+    assert_eq!(time_to_removal(&mut rig, 1000, |sent| sent.replica != B), None);
+    rig.step(Event::Timeouts(Timeouts::from_millis(Some(8000), Some(20_000))));
+    assert_eq!(time_to_removal(&mut rig, 6500, |sent| sent.replica != B), None);
+    let slow_disk = |sent: &super::bench::Sent| sent.replica != B || sent.header.kind != Kind::Write;
+    assert_eq!(time_to_removal(&mut rig, 12_000, slow_disk), None);
+    assert!(time_to_removal(&mut rig, 1500, slow_disk).is_some());
+    assert_eq!(removal_reason(&rig), Some(EjectReason::TimedOut));
 }

@@ -22,7 +22,7 @@ impl World {
         let (node, paused) = (process.node, process.paused);
         let lossy = self.plan.lossy_catalogue;
         if !paused && !self.partitioned[node][CONTROLLER] && !self.rng.chance(lossy) {
-            let delay = if self.rng.chance(10) {
+            let delay = if self.rng.chance(10) && self.plan.latency_spikes {
                 self.rng.log_uniform(MS, 2 * SECOND)
             } else {
                 self.rng.between(500, 5000)
@@ -47,7 +47,7 @@ impl World {
         let rejection = self.apply(change).err();
         let (row, lossy) = (self.row.clone(), self.plan.lossy_catalogue);
         if !self.rng.chance(lossy) {
-            let delay = if self.rng.chance(10) {
+            let delay = if self.rng.chance(10) && self.plan.latency_spikes {
                 self.rng.log_uniform(MS, 2 * SECOND)
             } else {
                 self.rng.between(500, 5000)

@@ -63,6 +63,7 @@ impl World {
             },
         );
         self.clients.get_mut(&client).unwrap().engine = Some(id);
+        self.engine_event(id, engine::Event::Timeouts(self.plan.timeouts));
         self.engine_event(id, engine::Event::Tick);
         // Resubmit the requests that the previous engine did not complete.
         let Some(owner) = self.clients.get(&client) else {

@@ -1,5 +1,6 @@
 //! Fault injection: the kinds of faults and their schedule. Each seed selects its own subset.
 
+use stor_replication::engine::Timeouts;
 use stor_replication::metadata_format::{PAGE, PageId, decode_superblock};
 use stor_replication::volume_row::SyncState;
 
@@ -104,6 +105,9 @@ pub(crate) struct Plan {
     /// Clock rates differ by the maximum that the protocol tolerates.
     pub(crate) clocks_differ: bool,
     pub(crate) slow_disk: bool,
+    /// Some disk operations take up to 0.3 s, and some messages of the catalogue up to 2 s.
+    pub(crate) latency_spikes: bool,
+    pub(crate) timeouts: Timeouts,
     /// Percentage of connections that reach the node of another replica.
     pub(crate) misrouted: u64,
     /// Number of corrupted messages per ten thousand.
@@ -149,6 +153,8 @@ impl Plan {
             depth: 8,
             clocks_differ: false,
             slow_disk: false,
+            latency_spikes: true,
+            timeouts: Timeouts::DEFAULT,
             misrouted: 0,
             corrupted: 0,
             snapshots: 0,
@@ -197,7 +203,7 @@ impl World {
         self.apply_fault(fault, node, other, length);
     }
 
-    fn apply_fault(&mut self, fault: Fault, node: usize, other: usize, length: u64) {
+    pub(crate) fn apply_fault(&mut self, fault: Fault, node: usize, other: usize, length: u64) {
         match fault {
             Fault::EngineCrash => {
                 if let Some(engine) = self.random_engine() {

@@ -38,6 +38,7 @@ mod replicas;
 mod rng;
 mod rollbacks;
 mod scrubs;
+mod silence;
 mod snapshot_rebuilds;
 mod snapshots;
 mod sweep;

@@ -195,7 +195,7 @@ impl World {
                     self.rng.log_uniform(30, 4 * MS)
                 };
                 let slow_percent = if self.plan.slow_disk { 20 } else { 1 };
-                let delay = if self.rng.chance(slow_percent) {
+                let delay = if self.rng.chance(slow_percent) && self.plan.latency_spikes {
                     delay + self.rng.log_uniform(MS, 300 * MS)
                 } else {
                     delay

@@ -324,6 +324,11 @@ impl World {
         if seed != number || (seed.is_multiple_of(3) && !legacy) {
             plan.snapshots = 50;
         }
+        match seed % 7 {
+            2 if !legacy => plan.timeouts = engine::Timeouts::from_millis(Some(500), Some(6000)),
+            4 if !legacy => plan.timeouts = engine::Timeouts::from_millis(Some(4000), Some(20_000)),
+            _ => {}
+        }
         let mut world = Self::with(rng, plan, trace);
         world.snapshots = Snapshots::new(seed);
         if unaligned {

@@ -281,6 +281,7 @@ impl VolumeTask {
             read_only: engine.read_only,
             sector_size: engine.sector_size,
             limits: engine.limits,
+            timeouts: engine.timeouts,
             snapshot: engine.snapshot,
             scrub: engine.scrub,
             encryption,

@@ -50,8 +50,9 @@ impl VolumeTask {
             Step::Attach => self.attach(now),
             Step::Resize => {
                 let (volume, size) = (self.volume, self.served_size());
+                let timeouts = self.engine.as_ref().map(|engine| engine.timeouts);
                 self.run_device_operation(now, move |devices| {
-                    let resized = devices.resize(volume, size);
+                    let resized = devices.resize(volume, size, timeouts.unwrap_or_default().request);
                     failpoint::point("device-grown");
                     DeviceDone::Resized(resized, size)
                 });

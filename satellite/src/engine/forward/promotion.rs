@@ -59,6 +59,7 @@ impl EventLoop {
         self.requests.rate_limiter.set(config.limits);
         self.config = config;
         self.agent.promoted(self.config.epoch);
+        self.step(Event::Timeouts(self.config.timeouts));
         self.step(Event::Tick);
         self.step(Event::Snapshot(self.config.snapshot));
         self.step(Event::Scrub(self.config.scrub));

@@ -216,7 +216,8 @@ impl Forwarder {
             | Event::Response { .. }
             | Event::Outcome { .. }
             | Event::Snapshot(_)
-            | Event::Scrub(_) => {}
+            | Event::Scrub(_)
+            | Event::Timeouts(_) => {}
         }
         self.tick_at = now + TICK_INTERVAL;
         self.poll_timers(now, out);

@@ -200,6 +200,7 @@ fn rebalance_respects_every_placement_rule() {
             affinity: None,
             scrub_days: None,
             sector_size: None,
+            timeouts: stor_catalogue::command::ClassTimeouts::default(),
         };
         for volume in &mut cluster.volumes {
             volume.spec.class = Some("gold".into());

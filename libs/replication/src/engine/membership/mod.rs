@@ -47,7 +47,7 @@ impl<P: Payload> Engine<P> {
             if !self.peers.contains_key(replica) {
                 let taken = self.peers.values().fold(0, |mask, peer| mask | peer.bit);
                 let bit = (0..16).map(|n| 1 << n).find(|bit| taken & bit == 0).unwrap_or(0);
-                self.peers.insert(*replica, Peer::new(now, bit));
+                self.peers.insert(*replica, Peer::new(now, bit, self.timeouts));
             }
         }
         self.update_required();
@@ -295,7 +295,8 @@ impl<P: Payload> Engine<P> {
             .in_sync_peers()
             .partition(|(replica, _)| removing.members.contains(replica));
         let (members, requested) = (removing.members.clone(), removing.requested);
-        let is_available = |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_open() && peer.failure(now).is_none();
+        let is_available =
+            |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_responsive() && peer.failure(now).is_none();
         let unnecessary = !requested && to_remove.iter().any(is_available);
         let unsafe_now = if requested {
             !stay.iter().all(is_available)
@@ -474,6 +475,9 @@ impl<P: Payload> Engine<P> {
             return;
         };
         let bit = peer.bit;
+        if peer.is_silent(now) {
+            peer.record_timeout();
+        }
         peer.back_off_resync(now);
         let reason = peer.failure(now).unwrap_or(EjectReason::Unreachable);
         self.disconnect_faulty(now, replica, reason, out);
