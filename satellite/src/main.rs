@@ -11,6 +11,7 @@ use stor_config::Arguments;
 use stor_host::logging;
 use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
+use stor_replication::resync_queue::DEFAULT_SLOTS;
 use stor_satellite::agent::{self, Options, ShutdownMode};
 use stor_satellite::attach::transports;
 use stor_satellite::pool::disk::lsblk::ScanOptions;
@@ -113,6 +114,9 @@ struct Run {
     /// Directory with the key files of encrypted volumes; by default, `keys` in the state directory.
     #[arg(long, env = "STOR_KEY_DIR", value_name = "DIR")]
     key_dir: Option<PathBuf>,
+    /// Maximum number of volumes that resync a replica on this node at a time. The least redundant go first.
+    #[arg(long, env = "STOR_MAX_RESYNCS", value_name = "N", default_value_t = DEFAULT_SLOTS, value_parser = max_resyncs)]
+    max_resyncs: usize,
     /// Use only these transports: ublk, nbd, fuse, socket.
     #[arg(long, env = "STOR_TRANSPORTS", value_name = "LIST", value_parser = transport_list)]
     transports: Option<Vec<TransportList>>,
@@ -177,6 +181,11 @@ fn data_threads(text: &str) -> Result<usize, String> {
 
 fn transport_list(text: &str) -> Result<TransportList, String> {
     transports::parse(text).map(TransportList)
+}
+
+fn max_resyncs(text: &str) -> Result<usize, String> {
+    let slots = text.parse().ok().filter(|slots| *slots > 0);
+    slots.ok_or_else(|| "use a number of at least 1, or omit the setting for the default".to_owned())
 }
 
 fn controller(text: &str) -> Result<String, String> {
@@ -288,6 +297,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         data_threads: run.data_threads,
         device_dir: run.device_dir,
         key_dir: run.key_dir,
+        max_resyncs: run.max_resyncs,
         transports: run
             .transports
             .map(|lists| lists.into_iter().flat_map(|list| list.0).collect()),

@@ -3,7 +3,7 @@
 //! The crate contains two state machines, [`replica`] and [`engine`] (the single writer), the pure decision
 //! function of [`volume_row`], the [`wire`] format and the on-disk [`metadata_format`]. It has no I/O, clock
 //! or async runtime: a driver calls `step(now, event, &mut commands)` and executes the commands. The
-//! simulation and the daemons run the same code. The rules (R1 to R17, S1 to S7, G1 to G3, C1 to C5) are in
+//! simulation and the daemons run the same code. The rules (R1 to R17, S1 to S7, G1 to G5, C1 to C5) are in
 //! `docs/dev/replication.md`.
 
 // Must be declared first, because the other modules use its macro.
@@ -22,6 +22,7 @@ pub mod metadata_format;
 pub mod range;
 mod reader;
 pub mod replica;
+pub mod resync_queue;
 pub mod scrub;
 pub mod snapshot_rebuild;
 pub mod time;

@@ -13,6 +13,8 @@
 //! data is never trusted and is compared like the rest. A failed flush is the exception: lost data may still
 //! read back correctly, and the next flush reports no error. The rebuild then restarts with an empty target.
 //!
+//! After a range of zeroes, the rebuild skips what is a hole on both sides, so its cost follows the data.
+//!
 //! This module does no I/O. It accesses the two snapshot replicas through [`Source`] and [`Target`].
 
 use std::fmt;
@@ -42,6 +44,11 @@ pub trait Source {
     type Error: fmt::Debug;
     /// Returns one digest per [`UNIT`] of the range. The last unit may be shorter.
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, Self::Error>;
+    /// Returns an offset up to which everything from `offset` on reads as zeroes: at best the end of the
+    /// hole.
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, Self::Error> {
+        Ok(offset)
+    }
     /// Reads a range.
     fn read(&mut self, range: ByteRange) -> Result<Self::Data, Self::Error>;
 }
@@ -52,6 +59,10 @@ pub trait Target<D> {
     type Error: fmt::Debug;
     /// Returns one digest per [`UNIT`] of the range. The last unit may be shorter.
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, Self::Error>;
+    /// See [`Source::skip_hole`].
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, Self::Error> {
+        Ok(offset)
+    }
     /// Writes a range.
     fn write(&mut self, range: ByteRange, data: D) -> Result<(), Self::Error>;
     /// Makes the range read as zeroes, and deallocates it if possible.
@@ -165,8 +176,13 @@ impl SnapshotRebuild {
         match self.stage {
             Stage::Comparing { at } if at < self.size => {
                 let range = ByteRange::new(at, self.range.min(self.size - at));
-                self.compare(range, source, target)?;
-                self.stage = Stage::Comparing { at: range.end() };
+                let mut at = range.end();
+                if self.compare(range, source, target)? && at < self.size {
+                    let on_source = source.skip_hole(at).map_err(RebuildError::Source)?;
+                    let on_target = target.skip_hole(at).map_err(RebuildError::Target)?;
+                    at = (on_source.min(on_target) / UNIT * UNIT).clamp(at, self.size);
+                }
+                self.stage = Stage::Comparing { at };
             }
             Stage::Comparing { .. } => {
                 if !mutation!(RebuildUnflushed)
@@ -196,12 +212,13 @@ impl SnapshotRebuild {
         Ok(())
     }
 
+    /// Makes a range of the target match the source. Returns whether the range ends with zeroes.
     fn compare<S, T>(
         &mut self,
         range: ByteRange,
         source: &mut S,
         target: &mut T,
-    ) -> Result<(), RebuildError<S::Error, T::Error>>
+    ) -> Result<bool, RebuildError<S::Error, T::Error>>
     where
         S: Source,
         T: Target<S::Data>,
@@ -233,7 +250,7 @@ impl SnapshotRebuild {
             }
             at = next;
         }
-        Ok(())
+        Ok(expected.last() == Some(&Digest::Zero))
     }
 
     fn apply<S, T>(

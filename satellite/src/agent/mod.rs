@@ -71,6 +71,8 @@ pub struct Options {
     pub device_dir: PathBuf,
     /// The directory with the keys of encrypted volumes, or `None` for the default.
     pub key_dir: Option<PathBuf>,
+    /// The maximum number of volumes that resync a replica on this node at a time.
+    pub max_resyncs: usize,
     /// The transports that may be used, or `None` for all.
     pub transports: Option<Vec<String>>,
     /// Which devices the disk scan lists in addition to disks.
@@ -155,6 +157,7 @@ pub async fn run(
     let server = server.map(|server| server.with_data_threads(options.data_threads));
     if let Some(server) = &server {
         tracing::info!(address = %server.address(), data_threads = server.data_threads(), "replica server started");
+        server.set_max_resyncs(options.max_resyncs);
     }
     let hello = proto::Hello {
         protocol: PROTOCOL,

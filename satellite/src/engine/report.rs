@@ -60,7 +60,12 @@ impl EventLoop {
                     },
                 )
             }
-            State::Serving => (ReportedState::Serving, String::new()),
+            State::Serving => {
+                let queued = self.engine.resync_queued_on();
+                let reason = queued
+                    .map(|node| format!("a resync waits for one of the `max_resyncs` slots of node {node}"));
+                (ReportedState::Serving, reason.unwrap_or_default())
+            }
             State::Suspended(reason) => (ReportedState::Suspended, reason),
             State::Fenced => (
                 ReportedState::Fenced,

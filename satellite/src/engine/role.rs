@@ -114,6 +114,13 @@ impl Role {
         }
     }
 
+    pub(super) fn resync_queued_on(&self) -> Option<&str> {
+        match self {
+            Self::Primary(engine) => engine.resync_queued_on(),
+            Self::Secondary(_) => None,
+        }
+    }
+
     pub(super) fn wait_reason(&self, now: Time) -> Option<String> {
         match self {
             Self::Primary(engine) => engine.wait_reason(now),

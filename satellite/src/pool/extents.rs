@@ -53,6 +53,16 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     extents
 }
 
+/// The end of the hole at `offset`, rounded down to a sector. Returns `offset` if no hole is known there.
+pub(crate) fn skip_hole(file: impl AsFd, offset: u64) -> u64 {
+    let data = match seek(&file, SeekFrom::Data(offset)) {
+        Ok(data) => data,
+        Err(Errno::NXIO) => fstat(&file).map_or(0, |stat| u64::try_from(stat.st_size).unwrap_or(0)),
+        Err(_) => offset,
+    };
+    (data - data % SECTOR).max(offset)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::File;
@@ -91,6 +101,8 @@ mod tests {
         assert_eq!(found(&file, 4096, 4096), [(4096, false)]);
         assert_eq!(found(&file, 8192, 8192), [(4096, false), (4096, true)]);
         assert_eq!(found(&file, 8 << 20, 8 << 20), [(8 << 20, true)]);
+        let ends = [0, 4096, 12288, 2 << 20, 17 << 20].map(|offset| skip_hole(&file, offset));
+        assert_eq!(ends, [4096, 4096, 1 << 20, 16 << 20, 17 << 20]);
     }
 
     #[test]

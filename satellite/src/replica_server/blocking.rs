@@ -15,7 +15,7 @@ use stor_replication::replica::{DiskError, Event, SnapshotError, SnapshotProgres
 use stor_replication::wire::Header;
 
 use super::digests;
-use super::event_loop::{Key, Loop, Slot, pool_of};
+use super::event_loop::{Key, Loop, Slot, now, pool_of};
 use super::grow;
 use super::pre_resync_clone::{self, Next};
 use super::replica::{RangeQuery, SnapshotAction};
@@ -183,6 +183,10 @@ impl Loop<'_> {
         let Some((op, range, query, fd)) = served.next_range_query() else {
             return;
         };
+        let known_hole = match query {
+            RangeQuery::Extents => u32::try_from(served.thin_hole_at(now(), range)).unwrap_or(0),
+            RangeQuery::Digests => 0,
+        };
         // Give the task its own descriptor. The reactor's descriptor stays open until the task finishes and
         // may be closed right after.
         let file = self.reactor.descriptor(fd).map(|file| file.try_clone_to_owned());
@@ -194,6 +198,13 @@ impl Loop<'_> {
             key,
             move || match file {
                 Some(Ok(file)) => match query {
+                    RangeQuery::Extents if known_hole > 0 => TaskResult::Extents(
+                        op,
+                        vec![Extent {
+                            length: known_hole,
+                            hole: true,
+                        }],
+                    ),
                     RangeQuery::Extents => TaskResult::Extents(op, zero_detect::find_extents(&file, range)),
                     RangeQuery::Digests => TaskResult::Digested(op, digests::find(&file, range)),
                 },

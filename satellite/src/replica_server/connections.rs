@@ -10,6 +10,7 @@ use stor_replication::ids::ConnId;
 use stor_replication::wire::Header;
 
 use super::event_loop::{Key, now};
+use super::resync_slots::Ticket;
 use super::shared::Shared;
 use crate::channel::{Channel, ChannelError};
 use crate::fast_map::FastMap;
@@ -58,6 +59,7 @@ pub(super) struct Conn {
     /// Whether a token was already rejected on this connection. A second rejection closes it.
     pub(super) rejected: bool,
     pub(super) permit: ConnectionPermit,
+    pub(super) resync_ticket: Option<Ticket>,
 }
 
 impl Conn {
@@ -67,6 +69,7 @@ impl Conn {
             key: None,
             rejected: false,
             permit,
+            resync_ticket: None,
         }
     }
 }

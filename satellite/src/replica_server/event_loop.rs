@@ -358,7 +358,13 @@ impl Loop<'_> {
             self.due.extend(deadline.map(|due| (due, key)));
         }
         self.due.extend(served.cow.write_deadline().map(|due| (due, key)));
-        for (conn, header, body) in effects.responses {
+        for (conn, mut header, body) in effects.responses {
+            if matches!(header.kind, Kind::Ping | Kind::StoreView)
+                && let Some(to) = self.conns.get_mut(conn)
+            {
+                let slots = &self.shared.resync_slots;
+                slots.on_response(now(), &mut to.resync_ticket, &mut header);
+            }
             self.conns.push(conn, &header, body);
         }
         for conn in effects.drop {

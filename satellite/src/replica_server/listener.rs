@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::TcpListener;
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -29,6 +28,7 @@ use crate::channel::Messages;
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::payload::Data;
 use crate::peer_tls::Peers;
+use crate::pool::backing::ReplicaStore;
 
 /// Delay before accepting again after an accept failed.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(super) struct Listener<'a> {
     leaving: HashMap<ConnId, (Buf, Messages)>,
     /// The snapshot replicas that other nodes may read. The next two fields hold their readers and the read
     /// results.
-    pub(super) readable_snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>,
+    pub(super) readable_snapshots: BTreeMap<SnapshotReplicaKey, ReplicaStore>,
     pub(super) readers: HashMap<ConnId, Reader>,
     pub(super) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
     /// The number of read threads whose connections have closed.

@@ -25,9 +25,11 @@ mod relay;
 mod reopen;
 mod replica;
 mod report;
+mod resync_slots;
 mod shared;
 mod snapshot_reads;
 mod thin;
+mod thin_holes;
 #[cfg(test)]
 mod thread_tests;
 mod threads;
@@ -289,9 +291,14 @@ impl Server {
     }
 
     /// Sets the snapshot replicas that other satellites may read.
-    pub fn set_readable_snapshots(&self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
+    pub fn set_readable_snapshots(&self, snapshots: BTreeMap<SnapshotReplicaKey, ReplicaStore>) {
         *lock(&self.shared.readable_snapshots) = Some(snapshots);
         self.waker.wake();
+    }
+
+    /// Sets the number of volumes that may resync a replica on this node at a time.
+    pub fn set_max_resyncs(&self, slots: usize) {
+        self.shared.resync_slots.set_limit(slots);
     }
 
     /// Sets the snapshot replicas to abort. Copying into them stops, whether their replicas are being served

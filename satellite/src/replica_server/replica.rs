@@ -17,7 +17,11 @@ use stor_replication::wire::Header;
 use super::ReplicaSpec;
 use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
+use super::thin_holes::ThinHoles;
 use crate::payload::Data;
+use crate::pool::backing::ReplicaStore;
+use crate::pool::lvm::mapped_chunks::MappedChunks;
+use crate::pool::lvm::thin_volumes::{Part, ThinStore};
 use crate::snapshot::copy_on_write::CowSnapshots;
 
 /// The purpose of a replica's reactor operation.
@@ -72,6 +76,7 @@ pub(super) struct Served {
     /// Queued queries for extents and digests. The first is running if `query_running` is set.
     range_queries: VecDeque<(u64, ByteRange, RangeQuery)>,
     query_running: bool,
+    thin_holes: ThinHoles,
     /// Queued snapshot checks and creations. The first is running if `snapshot_running` is set.
     snapshots: VecDeque<(u64, SnapshotId, SnapshotAction)>,
     snapshot_running: bool,
@@ -151,6 +156,7 @@ impl Served {
             commands: Vec::new(),
             range_queries: VecDeque::new(),
             query_running: false,
+            thin_holes: ThinHoles::default(),
             snapshots: VecDeque::new(),
             snapshot_running: false,
             cow: CowSnapshots::default(),
@@ -182,6 +188,23 @@ impl Served {
         let (op, range, query) = self.range_queries.front()?;
         self.query_running = true;
         Some((*op, *range, *query, self.data))
+    }
+
+    /// Returns the length of the hole at the start of `range` that a thin pool's metadata proves.
+    pub(super) fn thin_hole_at(&mut self, now: Time, range: ByteRange) -> u64 {
+        let (spec, size) = (&self.spec, self.core.size());
+        let ReplicaStore::Thin(store) = &spec.store else {
+            return 0;
+        };
+        let mapped = || {
+            MappedChunks::new(
+                store,
+                ThinStore::name(spec.volume, spec.replica, Part::Data),
+                size,
+            )
+        };
+        self.thin_holes
+            .hole_at(now, (range, size), mapped, self.core.writes_in_flight())
     }
 
     /// Records that the running range query has finished.
@@ -261,6 +284,10 @@ impl Served {
         tokens: &mut impl Tokens,
         effects: &mut Effects,
     ) {
+        self.thin_holes.drop_if_idle(now);
+        if matches!(event, Event::Disconnected { .. }) && self.conns.is_empty() {
+            self.thin_holes = ThinHoles::default();
+        }
         let mut commands = std::mem::take(&mut self.commands);
         self.core.step(now, event, &mut commands);
         for command in commands.drain(..) {
@@ -300,6 +327,7 @@ impl Served {
     ) {
         match action {
             DiskAction::Write { range, data, fua } => {
+                self.thin_holes.note_write(range);
                 let (sync, work) = if fua {
                     (Sync::Dsync, Work::Sync { op, flush: false })
                 } else {

@@ -17,9 +17,11 @@ use super::connections::{ConnectionLimit, ConnectionPermit};
 use super::event_loop::Key;
 use super::free_space::SpaceChecks;
 use super::placement::Placement;
+use super::resync_slots::ResyncSlots;
 use super::{MAX_DATA_THREADS, ReplicaReport, ReplicaSpec};
 use crate::channel::Detached;
 use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::pool::backing::ReplicaStore;
 use crate::snapshot::create::RestoreProgress;
 
 /// Locks a mutex and ignores poisoning. A panic aborts a release build.
@@ -36,10 +38,11 @@ pub(super) struct Shared {
     authorizer: Mutex<Authorizer>,
     pub(super) connections: ConnectionLimit,
     /// The snapshot replicas that other nodes may read; consumed by the listener thread.
-    pub(super) readable_snapshots: Mutex<Option<BTreeMap<SnapshotReplicaKey, PathBuf>>>,
+    pub(super) readable_snapshots: Mutex<Option<BTreeMap<SnapshotReplicaKey, ReplicaStore>>>,
     /// The number of replicas being opened in each pool. Restores from snapshots are counted separately.
     pub(super) opening: Mutex<HashMap<(PathBuf, bool), usize>>,
     pub(super) space_checks: Mutex<SpaceChecks>,
+    pub(super) resync_slots: Arc<ResyncSlots>,
 }
 
 /// The means by which other threads communicate with one data thread.
@@ -134,6 +137,7 @@ impl Shared {
             readable_snapshots: Mutex::default(),
             opening: Mutex::default(),
             space_checks: Mutex::default(),
+            resync_slots: Arc::default(),
         })
     }
 

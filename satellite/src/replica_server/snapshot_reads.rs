@@ -5,7 +5,6 @@
 //! that replica may no longer exist.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use stor_replication::body::Body;
@@ -16,8 +15,9 @@ use uuid::Uuid;
 use super::listener::Listener;
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::payload::Data;
+use crate::pool::backing::ReplicaStore;
 use crate::snapshot::reader::SnapshotFile;
-use crate::snapshot::rebuild::server::{MAX_REQUEST_BYTES, Response, open, read_range};
+use crate::snapshot::rebuild::server::{Response, is_valid_range, open, read_range};
 
 /// Maximum number of snapshot replicas that are read concurrently. A rejected client retries later.
 const MAX_READERS: usize = 32;
@@ -42,12 +42,15 @@ pub(super) struct ReadDone {
 
 /// Whether a message is a snapshot read request.
 pub(super) fn is_snapshot_read(kind: Kind) -> bool {
-    matches!(kind, Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead)
+    matches!(
+        kind,
+        Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead | Kind::CopySkipHole
+    )
 }
 
 impl Listener<'_> {
     /// Replaces the set of readable snapshot replicas, and disconnects the readers of any others.
-    pub(super) fn set_readable_snapshots(&mut self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
+    pub(super) fn set_readable_snapshots(&mut self, snapshots: BTreeMap<SnapshotReplicaKey, ReplicaStore>) {
         self.readable_snapshots = snapshots;
         let revoked: Vec<ConnId> = self
             .readers
@@ -72,7 +75,7 @@ impl Listener<'_> {
             return self.drop_conn(conn, "request received before the previous response was sent");
         };
         let range = header.range();
-        if !range.lies_in(content.size) || range.len > MAX_REQUEST_BYTES {
+        if !is_valid_range(&content, header.kind, range) {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);
         }
         reader.busy = true;
@@ -97,7 +100,7 @@ impl Listener<'_> {
             return self.drop_conn(conn, "too many concurrent snapshot readers");
         }
         let key = (header.volume, snapshot, header.replica);
-        let Some(path) = self.readable_snapshots.get(&key).cloned() else {
+        let Some(store) = self.readable_snapshots.get(&key).cloned() else {
             return self.push(conn, &header.reply(Status::SnapshotUnknown), Body::None);
         };
         tracing::debug!(volume = %key.0, snapshot = %key.1, replica = %key.2, "opening a snapshot replica for reading");
@@ -107,7 +110,7 @@ impl Listener<'_> {
             busy: true,
         };
         self.readers.insert(conn, reader);
-        self.spawn_snapshot_read(conn, header, move || open(&path));
+        self.spawn_snapshot_read(conn, header, move || open(&store, key));
     }
 
     fn spawn_snapshot_read(
@@ -161,6 +164,13 @@ impl Listener<'_> {
                 Ok(Response::Opened(content)) => {
                     let offset = content.size;
                     reader.content = Some(content);
+                    let header = Header {
+                        offset,
+                        ..header.reply(Status::Ok)
+                    };
+                    self.push(conn, &header, Body::None);
+                }
+                Ok(Response::Offset(offset)) => {
                     let header = Header {
                         offset,
                         ..header.reply(Status::Ok)

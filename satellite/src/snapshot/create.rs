@@ -228,7 +228,7 @@ fn copy_data(from: &Path, to: &Path, progress: &RestoreProgress) -> io::Result<(
         for part in from.data_extents(range) {
             to.write(part, &from.read(part)?)?;
         }
-        at = range.end();
+        at = from.skip_hole(range.end());
         progress.done.store(at, Ordering::Relaxed);
         failpoint::point("restore-copied");
     }

@@ -15,6 +15,8 @@ use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, UNIT};
 
 use crate::pool::extents;
+use crate::pool::lvm::mapped_chunks::MappedChunks;
+use crate::pool::lvm::thin_volumes::ThinStore;
 
 /// An open snapshot replica, backed by a file or a thin volume.
 #[derive(Debug)]
@@ -24,6 +26,7 @@ pub(crate) struct SnapshotFile {
     pub(crate) size: u64,
     /// The discard granularity in bytes for a block device, or `None` for a file.
     chunk: Option<u64>,
+    mapped: Option<Box<MappedChunks>>,
 }
 
 impl SnapshotFile {
@@ -57,7 +60,30 @@ impl SnapshotFile {
         } else {
             None
         };
-        Ok(Self { file, size, chunk })
+        Ok(Self {
+            file,
+            size,
+            chunk,
+            mapped: None,
+        })
+    }
+
+    /// Names the thin volume that this is, so that its holes can be found.
+    #[must_use]
+    pub(crate) fn of_thin_volume(mut self, store: &ThinStore, name: String) -> Self {
+        self.mapped = MappedChunks::new(store, name, self.size).map(Box::new);
+        self
+    }
+
+    /// Returns the end of the hole at `offset`, or `offset` if none is known. In a thin volume, a range that
+    /// was written through this value may still be reported as a hole.
+    pub(crate) fn skip_hole(&self, offset: u64) -> u64 {
+        let rest = ByteRange::new(offset, self.size.saturating_sub(offset));
+        match (&self.mapped, self.chunk) {
+            (Some(mapped), _) => offset + mapped.unmapped_prefix(rest),
+            (None, Some(_)) => offset,
+            (None, None) => extents::skip_hole(&self.file, offset),
+        }
     }
 
     /// Returns the digest of each block in the range, in the form that the replication core expects.

@@ -10,4 +10,5 @@
 mod failed_disk;
 mod growth;
 mod pre_sync;
+mod resync_slots;
 mod storage;

@@ -113,6 +113,7 @@ impl Storage {
             },
             op: 0,
             info: None,
+            offset: 0,
         };
         let issued = Seconds::now();
         let token = self.signer.sign(&Claims {
@@ -139,6 +140,8 @@ pub(crate) struct Engine {
     op: u64,
     /// The replica's response to `Open`.
     pub(crate) info: Option<Info>,
+    /// The `offset` of the last response.
+    pub(crate) offset: u64,
 }
 
 impl Engine {
@@ -168,6 +171,7 @@ impl Engine {
         self.stream.read_exact(&mut header_bytes).unwrap();
         let framed = Framed::try_from(&header_bytes).unwrap();
         assert_eq!(framed.header.op, header.op);
+        self.offset = framed.header.offset;
         let mut payload = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut payload).unwrap();
         (framed.header.status, payload)

@@ -19,5 +19,6 @@ mod thin_discard;
 mod thin_full;
 mod thin_life;
 mod thin_repair;
+mod thin_sparse;
 mod thin_steps;
 mod ublk;

@@ -19,6 +19,7 @@ mod rebuild;
 mod restore_placement;
 mod restored;
 mod schedules;
+pub(crate) mod sparse;
 
 use std::path::Path;
 

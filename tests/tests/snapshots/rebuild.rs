@@ -42,7 +42,7 @@ pub(super) fn wait_for_snapshot_replicas(
 }
 
 /// Restores a snapshot into a new volume with one replica.
-fn restore_single_replica<'a>(
+pub(super) fn restore_single_replica<'a>(
     cluster: &'a Cluster,
     source: &str,
     name: &str,

@@ -87,6 +87,8 @@ fn satellite_settings() -> anyhow::Result<()> {
     let required = "node = 's1'\nstate_dir = '/var/lib/stor/satellite'\ncontroller = ['https://10.0.0.11:3369']\n\
                     data_listen = '10.0.0.14:3371'";
     let cases = [
+        ("max_resyncs = 1", 0, VALID),
+        ("max_resyncs = 0", 2, "use a number of at least 1"),
         ("transports = ['fuse', 'socket']\nloop_disks = 'false'", 0, VALID),
         ("controller = ['https://10.0.0.11', '10.0.0.12']", 0, VALID),
         ("data_listen = ':3371'\ndata_address = 's1'", 0, VALID),

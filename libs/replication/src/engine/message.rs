@@ -28,6 +28,8 @@ pub(super) enum Purpose {
     DirtyMap(u64),
     /// A step in the resync of this replica.
     Resync(ReplicaId),
+    /// Requests or renews a resync slot of the replica's node.
+    ResyncSlot,
     /// The precheck of the snapshot attempt with this number. `Snapshot` then creates the snapshot.
     MaySnapshot(u64),
     Snapshot(u64),
@@ -301,6 +303,7 @@ impl<P: Payload> Engine<P> {
             Purpose::Compare(copy) => self.on_compare_response(replica, copy, body.bytes()),
             Purpose::DirtyMap(from) => self.on_dirty_map_page(now, replica, from, body.bytes(), out),
             Purpose::Resync(_) => self.on_resync_response(now, replica, sent, Status::Ok, body.bytes(), out),
+            Purpose::ResyncSlot => self.on_slot_response(now, replica, offset),
             Purpose::MaySnapshot(_) | Purpose::Snapshot(_) => {
                 self.on_snapshot_confirmed(replica, &sent.purpose, body.bytes());
             }

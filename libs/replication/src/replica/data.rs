@@ -92,6 +92,7 @@ impl<P: Clone> Replica<P> {
             | Kind::OpenCopy
             | Kind::CopyDigests
             | Kind::CopyRead
+            | Kind::CopySkipHole
             | Kind::Secondary
             | Kind::Serve => {
                 reply(out, conn, &header, Status::Invalid);

@@ -410,6 +410,12 @@ impl<P: Clone> Replica<P> {
         self.disk.is_empty() && !self.maps.is_storing()
     }
 
+    /// Returns the ranges of the [`DiskAction::Write`] operations in flight.
+    pub fn writes_in_flight(&self) -> impl Iterator<Item = ByteRange> + '_ {
+        let writes = self.disk.values().filter(|op| op.header.kind == Kind::Write);
+        writes.map(|op| op.header.range())
+    }
+
     /// Returns whether the replica waits for [`Event::SpaceAvailable`]. Until then it can be opened only as
     /// an in-sync replica.
     pub fn is_full(&self) -> bool {

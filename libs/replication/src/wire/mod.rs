@@ -102,7 +102,8 @@ codes!(
         Read = 5,
         /// Makes all previously acknowledged writes durable.
         Flush = 6,
-        /// A keepalive. The response renews the lease (R6).
+        /// A keepalive. The response renews the lease (R6). With a `length`, it also requests a resync slot
+        /// ([`crate::resync_queue`]).
         Ping = 7,
         /// Declares regions consistent and durable on all in-sync replicas, so that their dirty bits may be
         /// cleared (R7). The payload lists the regions as u32 values. An empty payload means all regions.
@@ -138,6 +139,9 @@ codes!(
         CopyDigests = 25,
         /// Reads `length` bytes at `offset` of the opened snapshot replica.
         CopyRead = 26,
+        /// Skips the hole at `offset` of the opened snapshot replica. Everything from there to the `offset`
+        /// of the response reads as zeroes. Needs [`Features::COPY_SKIP_HOLE`].
+        CopySkipHole = 27,
         /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
         /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
         /// both increase. The payload is a token for forwarding.
@@ -228,8 +232,11 @@ impl Features {
     /// The peer announces its features.
     pub const NEGOTIATION: Self = Self(1);
 
+    /// The peer handles [`Kind::CopySkipHole`].
+    pub const COPY_SKIP_HOLE: Self = Self(1 << 13);
+
     /// Every feature of this version.
-    pub const SUPPORTED: Self = Self::NEGOTIATION;
+    pub const SUPPORTED: Self = Self(Self::NEGOTIATION.0 | Self::COPY_SKIP_HOLE.0);
 
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
@@ -467,6 +474,7 @@ impl Framed {
                 | Kind::PutMap
                 | Kind::MaySnapshot
                 | Kind::OpenCopy
+                | Kind::CopySkipHole
                 | Kind::Secondary
                 | Kind::Serve,
                 true,
@@ -480,6 +488,7 @@ impl Framed {
                 | Kind::Close
                 | Kind::CopyDigests
                 | Kind::CopyRead
+                | Kind::CopySkipHole
                 | Kind::Digest,
                 false,
             ) => self.payload == 0,

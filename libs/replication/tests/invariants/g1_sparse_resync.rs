@@ -7,6 +7,7 @@ use stor_replication::range::{BLOCK, ByteRange, REGION};
 use stor_replication::wire::{Kind, Status, flags};
 
 use super::bench::{A, B, Rig, SIZE, Sent, row};
+use super::full_resync::{FullResync, MIB};
 
 /// Returns an engine that resyncs B, and its pending extent query to the source A.
 fn with_pending_query() -> (Rig, Sent) {
@@ -168,4 +169,62 @@ fn failed_or_invalid_extent_response_is_treated_as_data() {
             "{status:?}: the range must be copied as data"
         );
     }
+}
+
+#[test]
+fn full_resync_of_a_large_sparse_volume_writes_only_its_data() {
+    const GIB: u64 = 1 << 30;
+    let data = [ByteRange::new(0, 3 * MIB), ByteRange::new(40 * GIB + BLOCK, MIB)];
+    let mut resync = FullResync::new(64 * GIB, &[A], &data);
+    resync.finish();
+    assert_eq!(resync.bytes(B, Kind::Write), 4 * MIB);
+    assert_eq!(resync.bytes(B, Kind::Zero), 0);
+    // Two queries for each GiB, and a read and a write for each 256 KiB of data.
+    // The mock replicas return a map one word at a time.
+    let requests = resync
+        .log
+        .iter()
+        .filter(|header| header.kind != Kind::GetMap)
+        .count();
+    assert!(requests < 2 * 64 + 2 * 16 + 50, "{requests}");
+}
+
+#[test]
+fn old_data_of_the_target_in_a_long_hole_is_discarded() {
+    let old = [
+        ByteRange::new(100 * MIB + 4096, 4096),
+        ByteRange::new(500 * MIB, 40 * MIB),
+    ];
+    let mut resync = FullResync::new(1024 * MIB, &[A], &[]);
+    resync.target_data = old.to_vec();
+    resync.finish();
+    let discards: Vec<ByteRange> = resync.ranges(B, Kind::Zero).collect();
+    for block in old.iter().flat_map(|range| range.blocks()) {
+        assert!(
+            discards.iter().any(|range| range.blocks().contains(&block)),
+            "{block}"
+        );
+    }
+    assert!(discards.iter().all(|range| range.len <= 16 * MIB));
+    assert_eq!(discards.len(), 4);
+}
+
+#[test]
+fn writes_wait_for_the_query_to_the_target() {
+    let mut resync = FullResync::new(SIZE, &[A], &[]);
+    let is_query = |sent: &Sent| sent.replica == B && sent.header.kind == Kind::Extents;
+    while !resync.rig.sent.iter().any(is_query) {
+        resync.round(10);
+    }
+    let rig = &mut resync.rig;
+    rig.write(1, ByteRange::new(REGION, 4096));
+    assert!(rig.waiting(Kind::Write).is_empty());
+    let query = rig.take(Kind::Extents, B);
+    rig.respond_with(&query, Status::Ok, Body::None);
+    assert_eq!(
+        to_b(rig, Kind::Zero),
+        [ByteRange::new(0, SIZE)],
+        "no valid response means data"
+    );
+    assert!(rig.waiting(Kind::Write).is_empty());
 }

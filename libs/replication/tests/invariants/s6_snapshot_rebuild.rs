@@ -24,6 +24,7 @@ struct MockSnapshot {
     lost: BTreeSet<usize>,
     /// Number of discard calls that will fail.
     discard_failures: u32,
+    reports_holes: bool,
 }
 
 fn mock(blocks: [u8; 11]) -> MockSnapshot {
@@ -49,6 +50,12 @@ impl MockSnapshot {
         Ok(())
     }
 
+    fn hole_end(&self, offset: u64) -> u64 {
+        let rest = &self.blocks[usize::try_from(offset / UNIT).unwrap()..];
+        let hole = rest.iter().take_while(|block| **block == 0 && self.reports_holes);
+        offset + hole.count() as u64 * UNIT
+    }
+
     fn block_digests(&self, range: ByteRange) -> Vec<Digest> {
         let of = |block: &u8| match *block {
             0 => Digest::Zero,
@@ -67,6 +74,10 @@ impl Source for MockSnapshot {
         Ok(self.block_digests(range))
     }
 
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, &'static str> {
+        Ok(self.hole_end(offset))
+    }
+
     fn read(&mut self, range: ByteRange) -> Result<Vec<u8>, &'static str> {
         self.record("read")?;
         assert!(range.end() <= SIZE);
@@ -79,6 +90,10 @@ impl Target<Vec<u8>> for MockSnapshot {
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, &'static str> {
         Ok(self.block_digests(range))
+    }
+
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, &'static str> {
+        Ok(self.hole_end(offset))
     }
 
     fn write(&mut self, range: ByteRange, data: Vec<u8>) -> Result<(), &'static str> {
@@ -253,4 +268,20 @@ fn too_few_digests_are_an_error() {
     let result = rebuild.step(&mut Short(mock(SOURCE_BLOCKS)), &mut mock([0; 11]));
     assert_eq!(result, Err(RebuildError::Digests { found: 2, blocks: 3 }));
     assert_eq!(rebuild.compared(), 0);
+}
+
+#[test]
+fn only_holes_of_both_sides_are_skipped() {
+    let expected = [0, 0, 0, 0, 0, 0, 0, 0, 0, 5, 0];
+    for (old, comparisons) in [([0; 11], 2), ([0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0], 3)] {
+        let (mut source, mut target) = (mock(expected), mock(old));
+        (source.reports_holes, target.reports_holes) = (true, true);
+        run_rebuild(&mut source, &mut target);
+        assert_eq!(target.durable, expected);
+        let digests = source
+            .operations
+            .iter()
+            .filter(|operation| **operation == "digests");
+        assert_eq!(digests.count(), comparisons);
+    }
 }

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use stor_replication::ids::{CacheId, ConnId, Epoch, ReplicaId};
 use stor_replication::metadata_format::{PageId, Superblock, encode_page};
 use stor_replication::replica::{self, Command, DiskAction, DiskError, Replica};
+use stor_replication::resync_queue::is_slot_request;
 use stor_replication::wire::{Kind, Status};
 
 use super::disk::Disk;
@@ -155,7 +156,15 @@ impl World {
 
     fn replica_command(&mut self, node: usize, process: u64, command: Command<super::disk::Data>) {
         match command {
-            Command::Reply { conn, header, body } => {
+            Command::Reply {
+                conn,
+                mut header,
+                body,
+            } => {
+                // Other volumes compete for the node's resync slots.
+                if is_slot_request(&header) && self.rng.chance(20) {
+                    header.offset = 1 + self.rng.below(10);
+                }
                 let satellite = self.nodes[node].satellite.as_mut().unwrap();
                 if header.kind == Kind::Open && header.status == Status::Ok {
                     satellite.promised = satellite.promised.max(header.view.epoch);

@@ -61,6 +61,11 @@ fn digests(range: ByteRange, block: impl Fn(usize) -> u64) -> Vec<Digest> {
     range.units(UNIT).map(of).collect()
 }
 
+fn skip_hole(blocks: &[u64], offset: u64) -> u64 {
+    let rest = &blocks[usize::try_from(offset / BLOCK).unwrap()..];
+    offset + rest.iter().take_while(|block| **block == 0).count() as u64 * BLOCK
+}
+
 /// The source of a rebuild: the snapshot replica of another node.
 struct SimSource(Vec<u64>);
 
@@ -70,6 +75,10 @@ impl Source for SimSource {
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, ()> {
         Ok(digests(range, |block| self.0[block]))
+    }
+
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, ()> {
+        Ok(skip_hole(&self.0, offset))
     }
 
     fn read(&mut self, range: ByteRange) -> Result<Vec<u64>, ()> {
@@ -93,6 +102,10 @@ impl Target<Vec<u64>> for SimTarget<'_> {
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, ()> {
         Ok(digests(range, |block| self.state.blocks.all()[block]))
+    }
+
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, ()> {
+        Ok(skip_hole(self.state.blocks.all(), offset))
     }
 
     fn write(&mut self, range: ByteRange, data: Vec<u64>) -> Result<(), ()> {

@@ -151,7 +151,10 @@ fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> 
                 error => (Reported::Failed, error.to_owned()),
             }
         }
-        State::Serving => (Reported::Serving, task.fixed_size_reason.clone()),
+        State::Serving => (
+            Reported::Serving,
+            first_non_empty(&[&task.fixed_size_reason, &report.reason]),
+        ),
         State::Suspended => (Reported::Suspended, report.reason.clone()),
         State::Fenced => (Reported::Fenced, report.reason.clone()),
         State::Failed => (Reported::Failed, report.reason.clone()),

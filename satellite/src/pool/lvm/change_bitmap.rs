@@ -17,7 +17,7 @@ pub(crate) struct ChangeBitmap {
 
 impl ChangeBitmap {
     /// Creates an empty bitmap for a volume of `size` bytes.
-    pub(super) fn new(size: u64) -> Self {
+    pub(crate) fn new(size: u64) -> Self {
         let bytes_per_bit = size.div_ceil(MAX_BITS).next_power_of_two().max(BLOCK);
         let words = (0..size.div_ceil(bytes_per_bit * WORD_BITS)).map(|_| 0).collect();
         Self {
@@ -28,7 +28,7 @@ impl ChangeBitmap {
     }
 
     /// Marks a range. The part beyond the end of the volume is ignored.
-    pub(super) fn mark(&mut self, range: ByteRange) {
+    pub(crate) fn mark(&mut self, range: ByteRange) {
         for bit in self.bits(range) {
             if let Some(word) = self.words.get_mut(word_index(bit)) {
                 *word |= 1 << (bit % WORD_BITS);
@@ -57,6 +57,22 @@ impl ChangeBitmap {
             }
         }
         found
+    }
+
+    /// The length of the prefix of `range` that lies within the volume and is not marked.
+    pub(crate) fn unmarked_prefix(&self, range: ByteRange) -> u64 {
+        let mut bits = self.bits(range);
+        while !bits.is_empty() {
+            let word = self.words.get(word_index(bits.start));
+            let rest = word.map_or(1, |word| word >> (bits.start % WORD_BITS));
+            if rest != 0 {
+                bits.start += u64::from(rest.trailing_zeros());
+                break;
+            }
+            bits.start = (bits.start + 1).next_multiple_of(WORD_BITS);
+        }
+        let end = (bits.start * self.bytes_per_bit).min(range.end()).min(self.size);
+        end.saturating_sub(range.offset)
     }
 
     fn bits(&self, range: ByteRange) -> std::ops::Range<u64> {
@@ -88,6 +104,14 @@ mod tests {
         );
         let inside = ByteRange::new(63 * BLOCK + 5, BLOCK);
         assert_eq!(bitmap.ranges(inside), [inside]);
+        for (range, unmarked) in [
+            (blocks(0, 300), 62),
+            (blocks(65, 300), 127),
+            (blocks(65, 9), 9),
+            (inside, 0),
+        ] {
+            assert_eq!(bitmap.unmarked_prefix(range), unmarked * BLOCK, "{range}");
+        }
     }
 
     #[test]

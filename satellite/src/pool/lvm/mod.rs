@@ -24,6 +24,7 @@ mod error;
 pub mod exclusive_usage;
 mod filter;
 mod health;
+pub(crate) mod mapped_chunks;
 mod metadata_snapshot;
 pub mod report;
 mod report_cache;

@@ -45,7 +45,8 @@ impl Comparison {
 
 impl ThinStore {
     /// The chunks in the first `size` bytes of the volume `name` that it does not share with `base`, or its
-    /// mapped chunks if there is no base. Neither volume may be written. May take minutes.
+    /// mapped chunks if there is no base. May take minutes. The result lacks later writes, and the call
+    /// fails if a volume allocates or frees chunks while the scan starts.
     pub(crate) fn changed_chunks(
         &self,
         name: &str,

@@ -17,6 +17,9 @@ use crate::pool::extents;
 use crate::pool::file::replica_files;
 use crate::snapshot::create::{self, RESERVE_DIVISOR};
 
+/// Maximum length of the leading hole that one scan skips. The data thread clears a bit for each unit of it.
+const MAX_SKIP_BYTES: u64 = 64 << 30;
+
 /// Truncates the file of an aborted snapshot.
 pub(crate) fn truncate(file: OwnedFd) {
     // Sync after truncating, because ext4 frees the space only once the change is durable. The file itself is
@@ -31,10 +34,11 @@ pub(crate) fn truncate(file: OwnedFd) {
 pub(crate) fn scan_holes(data: &OwnedFd, from: u64, snapshot_path: &Path) -> io::Result<HoleScan> {
     let space = file::space(snapshot_path.parent().unwrap_or(Path::new("/")))?;
     let size = rustix::fs::fstat(data)?.st_size;
-    let end = (from + HOLE_SCAN_BYTES).min(u64::try_from(size).unwrap_or(0));
-    let mut at = from;
-    let mut holes = Vec::new();
-    let found = extents::find(data, ByteRange::new(from, end.saturating_sub(from)));
+    let start = (extents::skip_hole(data, from).min(from + MAX_SKIP_BYTES) / UNIT * UNIT).max(from);
+    let end = (start + HOLE_SCAN_BYTES).min(u64::try_from(size).unwrap_or(0));
+    let mut at = start;
+    let mut holes = vec![ByteRange::new(from, start - from)];
+    let found = extents::find(data, ByteRange::new(start, end.saturating_sub(start)));
     // If the extent limit was reached, the next scan continues from there, aligned to a unit.
     let is_truncated = found.len() >= MAX_EXTENTS;
     for extent in found {
@@ -46,7 +50,7 @@ pub(crate) fn scan_holes(data: &OwnedFd, from: u64, snapshot_path: &Path) -> io:
     }
     // Any range that is not reported as a hole counts as data.
     let scanned_to = if is_truncated && at < end {
-        (at / UNIT * UNIT).max(from + UNIT)
+        (at / UNIT * UNIT).max(start + UNIT)
     } else {
         end
     };
@@ -92,6 +96,29 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+
+    #[test]
+    fn scans_of_a_sparse_terabyte_are_few_and_skip_no_data() {
+        use std::os::unix::fs::FileExt as _;
+
+        let (pool, size) = (TempDir::new().unwrap(), 1 << 40);
+        let path = pool.path().join("r1.data");
+        let file = File::create(&path).unwrap();
+        file.set_len(size).unwrap();
+        let data = ByteRange::new((300 << 30) + 4096, 4096);
+        file.write_all_at(&[1; 4096], data.offset).unwrap();
+        let (file, mut from, mut scans, mut skipped) = (OwnedFd::from(file), 0, 0, 0);
+        while from < size {
+            let scan = scan_holes(&file, from, &path).unwrap();
+            assert!(scan.holes.iter().all(|hole| !hole.overlaps(data)));
+            skipped += scan.holes.iter().map(|hole| hole.len).sum::<u64>();
+            (from, scans) = (scan.end, scans + 1);
+        }
+        assert!(
+            scans <= 17 && skipped >= size - UNIT,
+            "{scans} scans skipped {skipped} bytes"
+        );
+    }
 
     #[test]
     fn failed_finalize_removes_file_without_truncating_it() {

@@ -9,7 +9,7 @@ use stor_pki::DataStream;
 use stor_replication::ids::{OpId, View};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Source};
-use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c};
+use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, Status, crc32c};
 
 use crate::desired::snapshots::{RebuildSource, SnapshotReplicaKey};
 use crate::peer_tls::Peers;
@@ -28,6 +28,7 @@ pub(super) struct SourceClient {
     key: SnapshotReplicaKey,
     next_op: u64,
     size: u64,
+    features: Features,
 }
 
 impl SourceClient {
@@ -48,6 +49,7 @@ impl SourceClient {
             key,
             next_op: 1,
             size: 0,
+            features: Features::default(),
         };
         let mut payload = key.1.0.as_bytes().to_vec();
         payload.extend(token);
@@ -106,6 +108,7 @@ impl SourceClient {
         let mut header_bytes = [0; HEADER];
         self.stream.read_exact(&mut header_bytes)?;
         let framed = Framed::try_from(&header_bytes).map_err(io::Error::other)?;
+        self.features = framed.features;
         let mut body = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut body)?;
         framed.check(&body).map_err(io::Error::other)?;
@@ -139,6 +142,14 @@ impl Source for SourceClient {
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, String> {
         let (_, payload) = self.request(Kind::CopyDigests, range, &[])?;
         Ok(decode(&payload))
+    }
+
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, String> {
+        if !self.features.contains(Features::COPY_SKIP_HOLE) {
+            return Ok(offset);
+        }
+        let (response, _) = self.request(Kind::CopySkipHole, ByteRange::new(offset, 0), &[])?;
+        Ok(response.offset)
     }
 
     fn read(&mut self, range: ByteRange) -> Result<Vec<u8>, String> {

@@ -15,7 +15,6 @@ pub(crate) mod server;
 mod target;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -320,17 +319,17 @@ fn rebuild_from(
     Ok(rebuild.copied())
 }
 
-/// Returns the paths of the snapshot replicas that other nodes may read, which are those that the node is to
+/// Returns the pools of the snapshot replicas that other nodes may read, which are those that the node is to
 /// keep.
 pub fn readable_snapshots(
     desired: &Desired,
     stores: &BTreeMap<String, ReplicaStore>,
-) -> BTreeMap<SnapshotReplicaKey, PathBuf> {
+) -> BTreeMap<SnapshotReplicaKey, ReplicaStore> {
     let kept = desired
         .snapshot_replicas
         .iter()
         .filter(|(_, copy)| copy.action == SnapshotAction::Keep);
-    kept.filter_map(|(key, copy)| Some((*key, stores.get(&copy.pool)?.snapshot_path(*key))))
+    kept.filter_map(|(key, copy)| Some((*key, stores.get(&copy.pool)?.clone())))
         .collect()
 }
 

@@ -3,13 +3,15 @@
 //!
 //! These functions block on disk I/O. The replica server calls them on separate threads.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{DIGEST, Kind, Status};
 
+use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::pool::backing::ReplicaStore;
+use crate::pool::lvm::thin_volumes::ThinStore;
 use crate::snapshot::reader::SnapshotFile;
 
 /// Maximum length of the range in one request, in bytes. It bounds the memory that a thread uses.
@@ -20,11 +22,20 @@ pub(crate) const MAX_REQUEST_BYTES: u64 = 4 << 20;
 pub(crate) enum Response {
     Opened(Arc<SnapshotFile>),
     Bytes(Vec<u8>),
+    /// The end of a hole.
+    Offset(u64),
 }
 
 /// Opens a snapshot replica for reading.
-pub(crate) fn open(path: &Path) -> Result<Response, Status> {
-    match SnapshotFile::open(path) {
+pub(crate) fn open(store: &ReplicaStore, key: SnapshotReplicaKey) -> Result<Response, Status> {
+    let path = store.snapshot_path(key);
+    let opened = SnapshotFile::open(&path).map(|content| match store {
+        ReplicaStore::Directory(_) => content,
+        ReplicaStore::Thin(store) => {
+            content.of_thin_volume(store, ThinStore::snapshot_name(key.0, key.1, key.2))
+        }
+    });
+    match opened {
         Ok(content) => Ok(Response::Opened(Arc::new(content))),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot open snapshot replica");
@@ -33,9 +44,18 @@ pub(crate) fn open(path: &Path) -> Result<Response, Status> {
     }
 }
 
-/// Reads the digests or the data of a range, depending on `kind`.
+/// Returns whether a request of this kind may name this range.
+pub(crate) fn is_valid_range(content: &SnapshotFile, kind: Kind, range: ByteRange) -> bool {
+    match kind {
+        Kind::CopySkipHole => range.is_aligned() && range.offset < content.size,
+        _ => range.lies_in(content.size) && range.len <= MAX_REQUEST_BYTES,
+    }
+}
+
+/// Reads the digests or the data of a range, or skips the hole at its start, depending on `kind`.
 pub(crate) fn read_range(content: &SnapshotFile, kind: Kind, range: ByteRange) -> Result<Response, Status> {
     let result = match kind {
+        Kind::CopySkipHole => return Ok(Response::Offset(content.skip_hole(range.offset))),
         Kind::CopyDigests => content.digests(range).map(|digests| encode(&digests)),
         _ => content.read(range),
     };

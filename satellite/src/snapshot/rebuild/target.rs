@@ -205,7 +205,9 @@ impl RebuildTarget {
         store.create_nodes(&[&lv]);
         store.check_node(&lv).map_err(describe)?;
         let path = store.node(&unfinished);
-        SnapshotFile::open_to_write(&path).map_err(|error| format!("cannot open {}: {error}", path.display()))
+        let content = SnapshotFile::open_to_write(&path);
+        let content = content.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
+        Ok(content.of_thin_volume(store, unfinished))
     }
 
     fn base_path(&self, base: Base) -> PathBuf {
@@ -258,6 +260,12 @@ impl Target<Vec<u8>> for RebuildTarget {
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, String> {
         let found = self.content().and_then(|content| content.digests(range));
         found.map_err(|error| error.to_string())
+    }
+
+    // The rebuild's own writes may be missed. They go only where the source has data, which is never skipped.
+    fn skip_hole(&mut self, offset: u64) -> Result<u64, String> {
+        let end = self.content().map(|content| content.skip_hole(offset));
+        end.map_err(|error| error.to_string())
     }
 
     fn write(&mut self, range: ByteRange, data: Vec<u8>) -> Result<(), String> {

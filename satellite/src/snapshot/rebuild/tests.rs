@@ -1,5 +1,5 @@
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use stor_attach_token::{AttachToken, Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
@@ -70,7 +70,7 @@ impl SourceNode {
         }
         let readable = snapshots.iter().map(|(snapshot, _)| {
             let key = key(*snapshot, 0);
-            (key, path(pool.path(), key))
+            (key, ReplicaStore::Directory(pool.path().to_owned()))
         });
         server.set_readable_snapshots(readable.collect());
         Self { server, signer, pool }

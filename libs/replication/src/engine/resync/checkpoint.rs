@@ -7,7 +7,7 @@ use crate::body::{Body, Payload};
 use crate::engine::message::{Message, Purpose};
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
-use crate::range::{BLOCKS_PER_REGION, ByteRange};
+use crate::range::{BLOCK, BLOCKS_PER_REGION, ByteRange};
 use crate::time::Time;
 use crate::wire::{Kind, MAX_CONTROL};
 
@@ -47,7 +47,6 @@ impl<P: Payload> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         self.counters.resynced_bytes += range.len;
-        let checkpoint = CHECKPOINT_BYTES.min(self.row.size / 8);
         let Some(resync) = self.resync_mut(target) else {
             return;
         };
@@ -55,6 +54,14 @@ impl<P: Payload> Engine<P> {
         resync.copied.set_range(range.blocks());
         resync.regions.set_range(range.regions());
         resync.since_checkpoint += range.len;
+        self.begin_checkpoint_if_due(now, target, out);
+    }
+
+    fn begin_checkpoint_if_due(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
+        let checkpoint = CHECKPOINT_BYTES.min(self.row.size / 8);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
         if resync.since_checkpoint >= checkpoint && resync.flushing.is_none() {
             resync.since_checkpoint = 0;
             let blocks = resync.copied.len();
@@ -70,6 +77,33 @@ impl<P: Payload> Engine<P> {
                 out,
             );
         }
+    }
+
+    /// Records that `range` needs no copy, because it is a hole on the source and on the target.
+    ///
+    /// In a region that is dirty on the target, the hole may not be durable yet, so it counts as copied and
+    /// awaits a flush. The other blocks stay in the out-of-sync maps: skipping them again is cheaper than
+    /// clearing them.
+    pub(in crate::engine) fn on_resync_skipped(
+        &mut self,
+        now: Time,
+        target: ReplicaId,
+        range: ByteRange,
+        out: &mut Vec<Command<P>>,
+    ) {
+        self.counters.resynced_bytes += range.len;
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        let blocks = range.blocks();
+        resync.remaining.clear_range(blocks.clone());
+        for region in range.regions().filter(|region| resync.regions.get(*region)) {
+            let first = region * BLOCKS_PER_REGION;
+            let dirty = first.max(blocks.start)..(first + BLOCKS_PER_REGION).min(blocks.end);
+            resync.since_checkpoint += (dirty.end - dirty.start) * BLOCK;
+            resync.copied.set_range(dirty);
+        }
+        self.begin_checkpoint_if_due(now, target, out);
     }
 
     /// Finishes a checkpoint after the target's flush. Clears the copied blocks from the out-of-sync maps of

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::window::Sample;
 use crate::bitmap::Bitmap;
 use crate::body::{Body, Payload};
 use crate::engine::io::data_message;
@@ -18,7 +19,7 @@ use crate::wire::{Kind, flags};
 /// Blocks per copy job (256 KiB). Larger jobs block writers for too long, and smaller ones need more round
 /// trips.
 pub(in crate::engine) const COPY_BLOCKS: u64 = 4;
-/// Maximum number of concurrent copy jobs per purpose.
+/// Maximum number of concurrent repair jobs. A resync has a window instead.
 pub(in crate::engine) const MAX_CONCURRENT_COPIES: usize = 4;
 
 /// Delay before the background repair continues after a block that no replica can read.
@@ -41,6 +42,8 @@ pub(in crate::engine) enum Reason {
 pub(in crate::engine) enum Stage {
     Locking,
     Reading,
+    /// The range is a hole on the source, and the resync target is asked whether it has data there.
+    QueryingTarget,
     Writing,
 }
 
@@ -64,6 +67,7 @@ pub(in crate::engine) struct CopyJob {
     pub(in crate::engine) invalidated: bool,
     /// The job first queries the source for holes and then shortens its range according to the response.
     pub(in crate::engine) query_extents: bool,
+    start: Sample,
 }
 
 impl CopyJob {
@@ -120,6 +124,7 @@ impl<P: Payload> Engine<P> {
             failed: 0,
             invalidated: false,
             query_extents,
+            start: Sample::new(now, &self.counters),
         };
         self.copies.insert(id, job);
         // A resync target serves no reads, so a shared lock is enough.
@@ -245,6 +250,9 @@ impl<P: Payload> Engine<P> {
             (Stage::Reading, Body::Data(data)) if job.source == Some(replica) => {
                 self.write_copy(now, id, Some(data), out);
             }
+            (Stage::QueryingTarget, body) if job.reason == Reason::Resync(replica) => {
+                self.on_target_extents(now, id, replica, body.bytes(), out);
+            }
             (Stage::Writing, _) => {
                 job.acked |= bit;
                 self.end_copy_when_done(now, id, out);
@@ -362,6 +370,15 @@ impl<P: Payload> Engine<P> {
             }
             Reason::ReadRepair(_) | Reason::Scrub { .. } => self.counters.repaired_bytes += job.range.len,
             Reason::Resync(replica) => {
+                let end = Sample::new(now, &self.counters);
+                let in_flight = self
+                    .copies
+                    .values()
+                    .filter(|other| other.reason == job.reason)
+                    .count();
+                if let Some(resync) = self.resync_mut(replica) {
+                    resync.window.on_job_done(job.start, end, in_flight);
+                }
                 self.on_resync_copied(now, replica, job.range, out);
                 self.send_deferred_writes(now, replica, out);
             }

@@ -17,7 +17,9 @@ pub(super) mod out_of_sync_maps;
 pub(super) mod repair;
 pub(super) mod repair_compare;
 pub(super) mod repair_source;
+mod slot;
 pub(super) mod sparse_copy;
+mod window;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,6 +36,8 @@ use crate::time::Time;
 use crate::volume_row::{Change, SyncState};
 use crate::wire::{DIRTY_MAP, Kind, Status, flags};
 use out_of_sync_maps::MapTransfer;
+use slot::Slot;
+use window::Window;
 
 /// Initial delay before the next resync of a flapping replica. It doubles with each further failure.
 const MIN_RESYNC_BACKOFF: Duration = Duration::from_secs(10);
@@ -84,6 +88,12 @@ pub(super) struct Resync {
     pub(super) maps_to_transfer: VecDeque<(ReplicaId, ConfigSeq)>,
     /// Blocks that held data at the last extent query. They are copied without another query.
     pub(super) data: Range<u64>,
+    /// No block before this one remains to be copied.
+    lowest: u64,
+    /// The maximum length of the next extent query in blocks.
+    query_blocks: u64,
+    window: Window,
+    slot: Slot,
     /// The membership version and milestone that were sent to the target in the `Joining` stage.
     sent_join_state: (ConfigSeq, Milestone),
 }
@@ -211,6 +221,10 @@ impl<P: Payload> Engine<P> {
             regions: Bitmap::new(regions),
             maps_to_transfer: transfer,
             data: 0..0,
+            lowest: 0,
+            query_blocks: sparse_copy::DISCARD_BLOCKS,
+            window: Window::default(),
+            slot: Slot::default(),
             sent_join_state: Default::default(),
         });
         let message = Message {

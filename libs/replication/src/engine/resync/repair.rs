@@ -88,7 +88,11 @@ impl<P: Payload> Engine<P> {
             .any(|job| job.reason == reason && job.range == range);
         // Leave divergent blocks to the repair, which determines the authoritative replica.
         let covered = covered || overlaps_divergent(&self.divergent, range);
-        if !covered && self.in_sync_peers().count() > 1 && self.copies.len() < 4 * MAX_CONCURRENT_COPIES {
+        let jobs = self.copies.values();
+        let repairs = jobs
+            .filter(|job| !matches!(job.reason, Reason::Resync(_)))
+            .count();
+        if !covered && self.in_sync_peers().count() > 1 && repairs < 4 * MAX_CONCURRENT_COPIES {
             self.begin_copy(now, range, reason, false, out);
         }
     }
