@@ -1,5 +1,5 @@
-//! Device-mapper ioctls: the equivalents of `dmsetup status --noflush`, `dmsetup table` and `dmsetup
-//! message`, without starting a process.
+//! Device-mapper ioctls: the equivalents of `dmsetup status --noflush`, `table`, `message`, `suspend`,
+//! `resume` and `reload`, without starting a process.
 
 use std::fs::File;
 use std::io;
@@ -22,11 +22,14 @@ const MAX_NAME_LEN: usize = 128;
 /// The first ioctl version with these offsets. The kernel accepts it as long as the major version matches.
 const VERSION: [u32; 3] = [4, 0, 0];
 
+/// Response flag: the device is suspended. Request flag: suspend it instead of resuming it.
 const SUSPENDED: u32 = 1 << 1;
 /// Request flag: return each target's parameters instead of its status (`DM_STATUS_TABLE_FLAG`).
 const TABLE: u32 = 1 << 4;
 /// Response flag: the buffer was too small (`DM_BUFFER_FULL_FLAG`).
 const BUFFER_FULL: u32 = 1 << 8;
+/// Request flag: do not freeze a file system on the device (`DM_SKIP_LOCKFS_FLAG`).
+const SKIP_LOCKFS: u32 = 1 << 10;
 /// Request flag: a status query must not make a thin pool commit its metadata.
 const NO_FLUSH: u32 = 1 << 11;
 
@@ -51,6 +54,8 @@ const MAX_BUFFER_SIZE: usize = 64 << 20;
 mod call {
     use super::HEADER_SIZE;
     nix::ioctl_readwrite_bad!(list, nix::request_code_readwrite!(0xfd, 2, HEADER_SIZE), u8);
+    nix::ioctl_readwrite_bad!(suspend, nix::request_code_readwrite!(0xfd, 6, HEADER_SIZE), u8);
+    nix::ioctl_readwrite_bad!(load, nix::request_code_readwrite!(0xfd, 9, HEADER_SIZE), u8);
     nix::ioctl_readwrite_bad!(status, nix::request_code_readwrite!(0xfd, 12, HEADER_SIZE), u8);
     nix::ioctl_readwrite_bad!(message, nix::request_code_readwrite!(0xfd, 14, HEADER_SIZE), u8);
 }
@@ -91,8 +96,7 @@ pub(crate) struct Status {
 /// Returns the status of the mapped device with this device number.
 pub(crate) fn status(device: u64) -> io::Result<Status> {
     let response = query(&File::open(CONTROL)?, "", |control, buffer| {
-        let field = buffer.iter_mut().skip(DEVICE_OFFSET);
-        field.zip(device.to_ne_bytes()).for_each(|(to, from)| *to = from);
+        put(buffer, DEVICE_OFFSET, &device.to_ne_bytes());
         // SAFETY: as in `all`.
         unsafe { call::status(control.as_raw_fd(), buffer.as_mut_ptr()) }
     })?;
@@ -104,15 +108,61 @@ pub(crate) fn status(device: u64) -> io::Result<Status> {
 
 /// Returns the table of a mapped device. [`Target::status`] holds each target's parameters.
 pub fn table(name: &str) -> io::Result<Vec<Target>> {
+    Ok(with_table(name)?.targets)
+}
+
+/// Returns a mapped device with its [`table`].
+pub fn with_table(name: &str) -> io::Result<Mapped> {
     let response = query(&File::open(CONTROL)?, name, |control, buffer| {
-        let field = buffer.iter_mut().skip(FLAGS_OFFSET);
-        field
-            .zip((NO_FLUSH | TABLE).to_ne_bytes())
-            .for_each(|(to, from)| *to = from);
+        put(buffer, FLAGS_OFFSET, &(NO_FLUSH | TABLE).to_ne_bytes());
         // SAFETY: as in `all`.
         unsafe { call::status(control.as_raw_fd(), buffer.as_mut_ptr()) }
     })?;
-    Ok(targets(&response))
+    Ok(Mapped {
+        name: name.to_owned(),
+        device: u64_at(&response, DEVICE_OFFSET),
+        suspended: u32_at(&response, FLAGS_OFFSET) & SUSPENDED != 0,
+        targets: targets(&response),
+    })
+}
+
+/// Waits for the I/O in flight on a device, and blocks further I/O until [`resume`]. The device stays
+/// suspended if this process exits.
+pub fn suspend(name: &str) -> io::Result<()> {
+    suspend_or_resume(name, SUSPENDED)
+}
+
+/// Resumes a suspended device.
+pub fn resume(name: &str) -> io::Result<()> {
+    suspend_or_resume(name, 0)
+}
+
+fn suspend_or_resume(name: &str, flags: u32) -> io::Result<()> {
+    let control = File::open(CONTROL)?;
+    let mut buffer = request_buffer(name, HEADER_SIZE)?;
+    put(&mut buffer, FLAGS_OFFSET, &(flags | SKIP_LOCKFS).to_ne_bytes());
+    // SAFETY: as in `all`.
+    unsafe { call::suspend(control.as_raw_fd(), buffer.as_mut_ptr()) }?;
+    Ok(())
+}
+
+/// Replaces the table of a device with one target, whose [`Target::status`] holds its parameters. The old
+/// table has released its resources on return.
+pub fn replace_table(name: &str, target: &Target) -> io::Result<()> {
+    let control = File::open(CONTROL)?;
+    let parameters = HEADER_SIZE + TARGET_SPEC_SIZE;
+    let mut buffer = request_buffer(name, parameters + target.status.len() + 1)?;
+    put(&mut buffer, TARGET_COUNT_OFFSET, &1_u32.to_ne_bytes());
+    put(
+        &mut buffer,
+        HEADER_SIZE + TARGET_LENGTH,
+        &target.sectors.to_ne_bytes(),
+    );
+    put(&mut buffer, HEADER_SIZE + TARGET_KIND, target.kind.as_bytes());
+    put(&mut buffer, parameters, target.status.as_bytes());
+    // SAFETY: as in `all`.
+    unsafe { call::load(control.as_raw_fd(), buffer.as_mut_ptr()) }?;
+    resume(name)
 }
 
 /// Returns whether an error from opening the control device means that the kernel has no device mapper.
@@ -163,8 +213,7 @@ pub fn all(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<Mapped>> {
 pub fn message(name: &str, text: &str) -> io::Result<()> {
     let control = File::open(CONTROL)?;
     let mut buffer = request_buffer(name, HEADER_SIZE + MESSAGE_OFFSET + text.len() + 1)?;
-    let field = buffer.iter_mut().skip(HEADER_SIZE + MESSAGE_OFFSET);
-    field.zip(text.bytes()).for_each(|(to, from)| *to = from);
+    put(&mut buffer, HEADER_SIZE + MESSAGE_OFFSET, text.as_bytes());
     // SAFETY: as in `all`.
     unsafe { call::message(control.as_raw_fd(), buffer.as_mut_ptr()) }?;
     Ok(())
@@ -195,19 +244,20 @@ fn request_buffer(name: &str, buffer_size: usize) -> io::Result<Vec<u8>> {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     let mut buffer = vec![0; buffer_size];
-    let mut put = |at: usize, bytes: &[u8]| {
-        let to = buffer.iter_mut().skip(at);
-        to.zip(bytes).for_each(|(to, from)| *to = *from);
-    };
     for (number, at) in VERSION.iter().zip((0..).step_by(4)) {
-        put(at, &number.to_ne_bytes());
+        put(&mut buffer, at, &number.to_ne_bytes());
     }
     let size = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_ne_bytes();
-    put(DATA_SIZE_OFFSET, &size(buffer_size));
-    put(DATA_START_OFFSET, &size(HEADER_SIZE));
-    put(FLAGS_OFFSET, &NO_FLUSH.to_ne_bytes());
-    put(NAME_OFFSET, name.as_bytes());
+    put(&mut buffer, DATA_SIZE_OFFSET, &size(buffer_size));
+    put(&mut buffer, DATA_START_OFFSET, &size(HEADER_SIZE));
+    put(&mut buffer, FLAGS_OFFSET, &NO_FLUSH.to_ne_bytes());
+    put(&mut buffer, NAME_OFFSET, name.as_bytes());
     Ok(buffer)
+}
+
+fn put(buffer: &mut [u8], at: usize, bytes: &[u8]) {
+    let field = buffer.iter_mut().skip(at);
+    field.zip(bytes).for_each(|(to, from)| *to = *from);
 }
 
 /// Returns the data that follows the header of a response.
@@ -271,13 +321,9 @@ fn c_string(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+#[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-
-    fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-        bytes[at..at + value.len()].copy_from_slice(value);
-    }
 
     #[test]
     fn device_list_is_parsed_to_its_end() {

@@ -6,6 +6,7 @@
 
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::time::Instant;
 
 use rustix::io::pwrite;
 use stor_device::{Buf, blockdev};
@@ -18,6 +19,7 @@ use super::open::{OpenError, at, first_pages};
 use crate::failpoint;
 use crate::pool::lvm::thin_volumes::{Pair, Part, ThinStore};
 use crate::pool::lvm::{METADATA_FULL_PERCENT, ThinError};
+use crate::snapshot::preparation::PREPARATIONS;
 
 /// Creates the thin volumes if they do not exist and the spec requests it. Blocks on LVM commands.
 pub(super) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Result<(), OpenError> {
@@ -94,36 +96,37 @@ pub(super) fn grow(spec: &ReplicaSpec, store: &ThinStore) -> Result<(), ThinErro
 /// A snapshot starts only if one twentieth of the pool is free. See [`crate::snapshot::create`].
 const RESERVE_DIVISOR: u64 = 20;
 
-/// Checks whether a snapshot can be created, and removes the result of an earlier attempt. Writes are not
-/// quiesced yet.
+/// Checks whether a snapshot can be created without delay. Writes are not quiesced yet. The first check starts
+/// creating the placeholder, and the engine repeats the check until that is done. No check waits for LVM,
+/// because an unresponsive replica is treated as failed.
 pub(super) fn check_snapshot(
     store: &ThinStore,
     volume: VolumeId,
     snapshot: SnapshotId,
     replica: ReplicaId,
 ) -> Result<(), SnapshotError> {
-    // Query the kernel, not LVM. LVM may have to wait for another command, and an unresponsive replica is
-    // treated as failed.
-    let (mapped, status) = store.mapped().map_err(|error| log_failure(store, &error))?;
+    let store = store.clone();
+    PREPARATIONS.poll((volume, snapshot, replica), move || {
+        check_space(&store)?;
+        let name = ThinStore::snapshot_name(volume, snapshot, replica);
+        let size = store.active_size(&ThinStore::name(volume, replica, Part::Data));
+        size.and_then(|size| replace(&store, &name, || store.create_volume(&name, size)))
+            .map_err(|error| log_failure(&store, &error))
+    })
+}
+
+fn check_space(store: &ThinStore) -> Result<(), SnapshotError> {
+    let status = store.status().map_err(|error| log_failure(store, &error))?;
     let (used, all) = status.data;
     let (meta_used, meta_all) = status.metadata;
     let full = all.saturating_sub(used) < all / RESERVE_DIVISOR
         || meta_used.saturating_mul(100) >= meta_all.saturating_mul(METADATA_FULL_PERCENT);
-    if full {
-        return Err(SnapshotError::NoSpace);
-    }
-    let name = ThinStore::snapshot_name(volume, snapshot, replica);
-    if mapped.allocated(&store.group, &name).is_none() {
-        return Ok(());
-    }
-    store
-        .remove_volume(&name)
-        .map_err(|error| log_failure(store, &error))
+    if full { Err(SnapshotError::NoSpace) } else { Ok(()) }
 }
 
-/// Creates the snapshot with a single command, because writes wait for it and for the snapshots of other
-/// replicas, which LVM creates one after another. LVM makes the kernel flush in-flight I/O, and makes the
-/// snapshot durable.
+/// Creates the snapshot while writes wait. Uses the placeholder if possible, and otherwise a much slower LVM
+/// command: for example, if the satellite has restarted or the replica has grown since the check. Either way,
+/// the snapshot is durable on return.
 //= docs/dev/replication.md#S2
 pub(super) fn create_snapshot(
     store: &ThinStore,
@@ -131,15 +134,39 @@ pub(super) fn create_snapshot(
     snapshot: SnapshotId,
     replica: ReplicaId,
 ) -> Result<(), SnapshotError> {
+    let key = (volume, snapshot, replica);
+    if PREPARATIONS.is_running(key) {
+        // The preparation would replace the snapshot with an empty volume.
+        return Err(SnapshotError::Unknown);
+    }
+    let origin = ThinStore::name(volume, replica, Part::Data);
     let name = ThinStore::snapshot_name(volume, snapshot, replica);
-    let create = || store.clone_volume(&ThinStore::name(volume, replica, Part::Data), &name);
-    // The snapshot may already exist: the check does not see an inactive volume, and an abandoned attempt may
-    // have completed since the check.
-    let result = create().or_else(|error| match store.named(&name) {
-        Ok(Some(_)) => store.remove_volume(&name).and_then(|()| create()),
+    if PREPARATIONS.has_succeeded(key) {
+        let start = Instant::now();
+        match store.snapshot_into(&origin, &name) {
+            Ok(()) => {
+                tracing::info!(%volume, %replica, %snapshot, elapsed = ?start.elapsed(), "thin snapshot created");
+                return Ok(());
+            }
+            Err(error) => tracing::warn!(
+                pool = %store.path().display(), name, %error,
+                "cannot use the placeholder of a snapshot; writes wait for LVM instead"
+            ),
+        }
+    }
+    replace(store, &name, || store.clone_volume(&origin, &name)).map_err(|error| log_failure(store, &error))
+}
+
+/// Runs `create`, which creates the thin volume `name`. Replaces a volume that an earlier attempt has left.
+fn replace(
+    store: &ThinStore,
+    name: &str,
+    create: impl Fn() -> Result<(), ThinError>,
+) -> Result<(), ThinError> {
+    create().or_else(|error| match store.named(name) {
+        Ok(Some(_)) => store.remove_volume(name).and_then(|()| create()),
         Ok(None) | Err(_) => Err(error),
-    });
-    result.map_err(|error| log_failure(store, &error))
+    })
 }
 
 fn log_failure(store: &ThinStore, error: &ThinError) -> SnapshotError {
@@ -206,6 +233,43 @@ mod tests {
             result.map_err(|error| ThinError::Mapper(std::io::Error::other(format!("{error:?}"))))
         };
         assert_eq!(at_each_step(KINDS, with_replica, work), 1);
+    }
+
+    #[test]
+    fn snapshot_is_not_created_while_its_placeholder_is() {
+        let (_machine, store) = Machine::with_replica();
+        let (volume, replica) = replica();
+        let snapshot = SnapshotId(Uuid::from_u128(5));
+        let (_proceed, wait) = std::sync::mpsc::sync_channel::<()>(1);
+        let prepare = move || wait.recv().map_err(|_| SnapshotError::Failed);
+        PREPARATIONS
+            .poll((volume, snapshot, replica), prepare)
+            .unwrap_err();
+        assert_eq!(
+            create_snapshot(&store, volume, snapshot, replica),
+            Err(SnapshotError::Unknown)
+        );
+    }
+
+    #[test]
+    fn unusable_placeholder_is_replaced_by_lvm_snapshot() {
+        let (machine, store) = Machine::with_replica();
+        let (volume, replica) = replica();
+        let key = (volume, SnapshotId(Uuid::from_u128(6)), replica);
+        // The fake LVM creates no devices.
+        store
+            .create_volume(&ThinStore::snapshot_name(volume, key.1, replica), 4096)
+            .unwrap();
+        PREPARATIONS.poll(key, || Ok(())).unwrap_err();
+        while !PREPARATIONS.has_succeeded(key) {
+            std::thread::yield_now();
+        }
+        create_snapshot(&store, volume, key.1, replica).unwrap();
+        assert!(
+            machine
+                .commands()
+                .ends_with(&["lvremove", "lvcreate"].map(str::to_owned))
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::file_pool::{SnapshotPresence, SnapshotTask};
+use super::preparation::PREPARATIONS;
 use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::pool::lvm::ThinError;
 use crate::pool::lvm::dm_status::DmStatus;
@@ -21,7 +22,10 @@ pub(crate) fn reconcile(
     exclusive: &ExclusiveUsage,
     work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
 ) -> Result<BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>>, ThinError> {
-    let (volumes, mapped) = list_volumes(store, work)?;
+    // Defer a deletion while LVM may still create the placeholder, which would be left behind.
+    let mut work = work.clone();
+    work.retain(|key, task| task.action != SnapshotAction::Delete || !PREPARATIONS.is_running(*key));
+    let (volumes, mapped) = list_volumes(store, &work)?;
     let exclusive = exclusive.of(store, &mapped);
     let process = |(key, work): (&SnapshotReplicaKey, &SnapshotTask)| {
         let (volume, snapshot, replica) = key;
@@ -64,7 +68,7 @@ fn reconcile_one(
     action: SnapshotAction,
 ) -> Result<SnapshotPresence, ThinError> {
     if action == SnapshotAction::Create {
-        // An existing volume with this name may be left over from an earlier attempt.
+        // An existing volume with this name may be a placeholder, or left over from an earlier attempt.
         return Ok(SnapshotPresence::Missing);
     }
     let name = ThinStore::snapshot_name(volume, snapshot, replica);
@@ -107,6 +111,32 @@ mod tests {
 
     use super::*;
     use crate::pool::lvm::tests::{Machine, replica};
+
+    #[test]
+    fn deletion_waits_for_the_placeholder() {
+        let (_machine, store) = Machine::with_replica();
+        let (volume, replica) = replica();
+        let key = (volume, SnapshotId(Uuid::from_u128(9)), replica);
+        let name = ThinStore::snapshot_name(volume, key.1, replica);
+        let (proceed, wait) = std::sync::mpsc::sync_channel(1);
+        let (slow, placeholder) = (store.clone(), name.clone());
+        let prepare = move || {
+            wait.recv().unwrap();
+            slow.create_volume(&placeholder, 1 << 20).unwrap();
+            Ok(())
+        };
+        PREPARATIONS.poll(key, prepare).unwrap_err();
+        let (action, size) = (SnapshotAction::Delete, 1 << 20);
+        let work = BTreeMap::from([(key, SnapshotTask { action, size })]);
+        let scan = || reconcile(&store, &ExclusiveUsage::default(), &work).unwrap();
+        assert!(scan().is_empty());
+        proceed.send(()).unwrap();
+        while PREPARATIONS.is_running(key) {
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+        assert_eq!(scan()[&key], Ok(SnapshotPresence::Deleted));
+        assert_eq!(store.named(&name).unwrap(), None);
+    }
 
     #[test]
     fn snapshot_replicas_are_not_lost_while_volume_group_is_unavailable() {

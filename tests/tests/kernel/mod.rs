@@ -19,6 +19,7 @@ mod thin_discard;
 mod thin_full;
 mod thin_life;
 mod thin_repair;
+mod thin_snapshots;
 mod thin_sparse;
 mod thin_steps;
 mod ublk;

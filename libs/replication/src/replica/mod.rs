@@ -140,7 +140,7 @@ pub enum SnapshotProgress {
 /// disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotError {
-    /// The snapshot is not in the node's desired state.
+    /// The snapshot is not in the node's desired state, or the node is still preparing it.
     Unknown,
     /// The pool does not support sharing blocks.
     Unsupported,

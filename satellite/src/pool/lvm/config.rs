@@ -7,8 +7,7 @@ use super::filter;
 /// * udev is disabled, so LVM creates the nodes in /dev itself. In a container it would wait for udev in
 ///   vain.
 /// * LVM does not scan inside volumes, and does not monitor pool usage because Stor does that itself.
-/// * Metadata backups in /etc/lvm are disabled, because a snapshot blocks writes for as long as its command
-///   runs.
+/// * Metadata backups in /etc/lvm are disabled, because they make every command slower.
 /// * LVM runs at normal priority instead of -18, because replicas that get no CPU time to respond are treated
 ///   as failed.
 /// * Reports show flags as words, regardless of `lvm.conf`.

@@ -26,6 +26,7 @@ mod filter;
 mod health;
 pub(crate) mod mapped_chunks;
 mod metadata_snapshot;
+mod placeholder;
 pub mod report;
 mod report_cache;
 #[cfg(test)]

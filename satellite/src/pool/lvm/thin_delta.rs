@@ -109,7 +109,7 @@ impl ThinStore {
 
 /// The thin device id in the table of a volume in the pool with the device number `pool`. Rejects a volume
 /// with an external origin, whose data shows through unmapped chunks.
-fn thin_id(table: &[Target], pool: u64) -> Option<u64> {
+pub(super) fn thin_id(table: &[Target], pool: u64) -> Option<u64> {
     let [target] = table else { return None };
     let (device, id) = target.status.trim_end().split_once(' ')?;
     let pool = format!("{}:{}", rustix::fs::major(pool), rustix::fs::minor(pool));

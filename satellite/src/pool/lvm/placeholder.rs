@@ -1,0 +1,136 @@
+//! Thin snapshots without an LVM command while writes wait.
+//!
+//! LVM first creates an empty thin volume, the *placeholder*, which reserves a name and a thin device id. The
+//! kernel later deletes that thin device and creates the snapshot under the same id. LVM's metadata and the
+//! pool's transaction id do not change, so this works in pools that Stor shares with other users of LVM.
+//!
+//! ```text
+//!   step                                      a crash after it leaves
+//!   1. detach the placeholder's table         a volume that fails all I/O
+//!   2. delete its thin device                 a volume that cannot be activated
+//!   3. suspend the origin                     also a suspended origin, which `crash_recovery` resumes
+//!   4. create the snapshot, which commits     a complete snapshot that nobody has recorded
+//!   5. resume the origin, restore the table
+//! ```
+//!
+//! `lvremove` removes the volume in each of these states. Nothing reads or activates it before the catalogue
+//! has recorded the snapshot replica.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+
+use stor_device::device_mapper::{self, Mapped, Target};
+
+use super::ThinError;
+use super::dm_status::mapped_name;
+use super::thin_delta::thin_id;
+use super::thin_volumes::ThinStore;
+use crate::failpoint;
+
+/// The unit of lengths in the device mapper.
+const SECTOR: u64 = 512;
+
+impl ThinStore {
+    /// The size of an active volume in bytes, according to the kernel.
+    pub fn active_size(&self, name: &str) -> Result<u64, ThinError> {
+        let table = device_mapper::table(&mapped_name(&self.group, name)).map_err(ThinError::Mapper)?;
+        Ok(sectors(&table).saturating_mul(SECTOR))
+    }
+
+    /// Replaces the contents of the active volume `placeholder` with a durable snapshot of the open volume
+    /// `origin`. After an error, the placeholder must be removed.
+    pub fn snapshot_into(&self, origin: &str, placeholder: &str) -> io::Result<()> {
+        // LVM does not remove an open volume, so it cannot give the thin device id to another one.
+        let pin = File::open(self.node(placeholder))?;
+        let pool = device_mapper::with_table(&format!("{}-tpool", mapped_name(&self.group, &self.pool)))?;
+        let origin = device_mapper::with_table(&mapped_name(&self.group, origin))?;
+        let placeholder = device_mapper::with_table(&mapped_name(&self.group, placeholder))?;
+        let (origin_id, id, table) =
+            validate(&pool, &origin, &placeholder, pin.metadata()?.rdev()).map_err(io::Error::other)?;
+
+        // The kernel does not delete a thin device that a table refers to.
+        let detached = Target {
+            sectors: table.sectors,
+            kind: "error".to_owned(),
+            status: String::new(),
+        };
+        device_mapper::replace_table(&placeholder.name, &detached)?;
+        failpoint::point("placeholder-detached");
+        device_mapper::message(&pool.name, &format!("delete {id}"))?;
+        failpoint::point("placeholder-deleted");
+        // Writes resume at any time if the engine aborts. One that is in flight during `create_snap` could be
+        // lost from the origin.
+        device_mapper::suspend(&origin.name)?;
+        failpoint::point("origin-suspended");
+        let created = device_mapper::message(&pool.name, &format!("create_snap {id} {origin_id}"));
+        device_mapper::resume(&origin.name).and(created)?;
+        failpoint::point("placeholder-filled");
+        device_mapper::replace_table(&placeholder.name, table)
+    }
+}
+
+fn sectors(table: &[Target]) -> u64 {
+    table.iter().map(|target| target.sectors).sum()
+}
+
+/// Returns the thin device ids of the origin and the placeholder, and the placeholder's target. `pinned` is
+/// the number of the device that was opened as the placeholder.
+fn validate<'a>(
+    pool: &Mapped,
+    origin: &Mapped,
+    placeholder: &'a Mapped,
+    pinned: u64,
+) -> Result<(u64, u64, &'a Target), &'static str> {
+    let id = |volume: &Mapped| thin_id(&volume.targets, pool.device);
+    let (Some(origin_id), Some(id), [table]) = (id(origin), id(placeholder), placeholder.targets.as_slice())
+    else {
+        return Err("the replica or the placeholder is not a plain thin volume of the pool");
+    };
+    if placeholder.device != pinned {
+        Err("the placeholder's node in /dev refers to another device")
+    } else if table.sectors < sectors(&origin.targets) {
+        Err("the replica has grown")
+    } else if pool.suspended || origin.suspended {
+        Err("another command has suspended the replica or the pool")
+    } else {
+        Ok((origin_id, id, table))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn thin(device: u64, sectors: u64, parameters: &str) -> Mapped {
+        let target = Target {
+            sectors,
+            kind: "thin".to_owned(),
+            status: parameters.to_owned(),
+        };
+        Mapped {
+            device,
+            targets: vec![target],
+            ..Mapped::default()
+        }
+    }
+
+    #[test]
+    fn only_a_pinned_placeholder_of_the_pool_that_fits_is_used() {
+        let pool = Mapped {
+            device: rustix::fs::makedev(253, 2),
+            ..Mapped::default()
+        };
+        let ids = |origin: &Mapped, placeholder: Mapped| {
+            let found = validate(&pool, origin, &placeholder, 11);
+            found.ok().map(|(origin_id, id, _)| (origin_id, id))
+        };
+        let mut origin = thin(10, 64, "253:2 1");
+        assert_eq!(ids(&origin, thin(11, 64, "253:2 7")), Some((1, 7)));
+        assert_eq!(ids(&origin, thin(12, 64, "253:2 7")), None, "not pinned");
+        assert_eq!(ids(&origin, thin(11, 64, "253:3 7")), None, "another pool");
+        assert_eq!(ids(&origin, thin(11, 32, "253:2 7")), None, "too small");
+        origin.suspended = true;
+        assert_eq!(ids(&origin, thin(11, 64, "253:2 7")), None);
+    }
+}
