@@ -140,6 +140,15 @@ statements! {
     TOUCH_OWNERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT v.owner FROM volumes v \
         JOIN replicas r ON r.volume = v.id WHERE r.node = ?2 AND v.owner IS NOT NULL \
         UNION SELECT g.node FROM guests g JOIN replicas r ON r.volume = g.volume WHERE r.node = ?2)";
+    /// `?` is a JSON list of node names.
+    DATA_ADDRESSES = "SELECT name, data_address FROM nodes \
+        WHERE name IN (SELECT value FROM json_each(?)) AND data_address IS NOT NULL";
+    /// `?1` is a JSON list of volume ids.
+    NODES_OF_VOLUMES = "SELECT node, volume FROM replicas WHERE volume IN (SELECT value FROM json_each(?1)) \
+        UNION ALL SELECT owner, id FROM volumes WHERE id IN (SELECT value FROM json_each(?1)) AND +owner IS NOT NULL \
+        UNION ALL SELECT node, volume FROM guests WHERE volume IN (SELECT value FROM json_each(?1)) \
+        UNION ALL SELECT DISTINCT c.node, s.volume FROM snapshots s CROSS JOIN snapshot_copies c ON c.snapshot = s.id \
+        WHERE s.volume IN (SELECT value FROM json_each(?1))";
     DESIRED_SINCE = "SELECT name, desired FROM nodes WHERE desired > ?";
     NODE_POOLS = "SELECT COUNT(*) FROM pools WHERE node = ?";
     NODE_REPLICAS = "SELECT COUNT(*) FROM replicas WHERE node = ?";

@@ -24,6 +24,8 @@ const GIB: u64 = 1 << 30;
 /// State of the fake satellite that a test can inspect and change.
 #[derive(Default)]
 pub(crate) struct FakeState {
+    /// The state to which deltas apply. Tests may clear `desired`.
+    received: stor_proto::delta::DesiredState,
     pub(crate) desired: Option<Desired>,
     /// The revision of every `Desired` received, in order.
     pub(crate) revisions: Vec<u64>,
@@ -180,7 +182,14 @@ pub(crate) fn hello(name: &str) -> Hello {
         node: name.into(),
         version: "0.1.0".into(),
         boot_id: "b".into(),
-        features: stor_proto::Features::BACKUPS.bits() | stor_proto::Features::TRANSFERS.bits(),
+        // Storage nodes get deltas, and the others whole states.
+        features: stor_proto::Features::BACKUPS.bits()
+            | stor_proto::Features::TRANSFERS.bits()
+            | if name.starts_with('s') {
+                stor_proto::Features::DELTAS.bits()
+            } else {
+                0
+            },
         data_address: if name.starts_with('s') {
             format!("127.0.0.1:3{name}")
         } else {
@@ -257,6 +266,14 @@ fn handle_message(
         from_controller::Kind::Desired(desired) => {
             let mut state = state.lock().unwrap();
             state.revisions.push(desired.revision);
+            state.received = desired.clone().into();
+            state.desired = Some(desired);
+        }
+        from_controller::Kind::DesiredDelta(delta) => {
+            let mut state = state.lock().unwrap();
+            state.received.apply(&delta).unwrap();
+            let desired = state.received.to_message();
+            state.revisions.push(desired.revision);
             state.desired = Some(desired);
         }
         from_controller::Kind::Reply(reply) => {
@@ -276,7 +293,6 @@ fn handle_message(
             return Some(from_satellite::Kind::RemoteResponse(remote_response(&request)));
         }
         from_controller::Kind::RemoveOrphans(_)
-        | from_controller::Kind::DesiredDelta(_)
         | from_controller::Kind::FindChangedBlocks(_)
         | from_controller::Kind::ChunkRequest(_)
         | from_controller::Kind::BackupJobs(_) => {}

@@ -155,6 +155,16 @@ impl DesiredTracker {
         }
     }
 
+    /// The sent state without replicas, engines and snapshot replicas.
+    pub fn node(&self) -> &Desired {
+        &self.node
+    }
+
+    /// Whether the sent state has an entry of the volume.
+    pub fn has_volume(&self, id: &str) -> bool {
+        self.digests.contains_key(id)
+    }
+
     /// Returns the delta that leads to `now` and records it as sent, or `None` if at most the revision differs.
     /// `now` has the entries of the volumes in `scope`, or of all volumes.
     pub fn update(&mut self, mut now: Desired, scope: Option<&[String]>) -> Option<DesiredDelta> {

@@ -16,6 +16,7 @@ use crate::feature_version::NEWEST;
 pub mod changes;
 mod decode;
 pub mod outline;
+pub mod peers;
 pub mod pool_failure;
 
 use crate::query::{Loading, integer};

@@ -2,6 +2,7 @@
 //! their sessions.
 
 mod context;
+mod desired_changes;
 mod followers;
 mod grpc;
 mod leases;
@@ -12,6 +13,7 @@ mod sessions;
 mod triage;
 
 pub use context::Context;
+pub(crate) use desired_changes::{ChangeQueue, DesiredChanges};
 pub use followers::Followers;
 pub use grpc::https;
 pub(crate) use grpc::{error_status, not_leader};
@@ -272,6 +274,16 @@ impl Cluster {
                 Err(_) => Err(ClusterError::NotLeader),
             }
         })
+    }
+
+    /// Like [`Self::read_view`], but presumes no node online. That would read all nodes, for each of the many
+    /// sessions that a new leader admits. Cancel-safe.
+    pub(crate) async fn session_read_view(&self) -> Result<ReadView, ClusterError> {
+        let linearized = self.raft.linearize_within(LINEARIZE_TIMEOUT).await;
+        linearized.map_err(|_| ClusterError::NotLeader)?;
+        let mut view = self.local_read_view().await?;
+        view.observations = view.observations.with_leader_uptime(self.time_as_leader());
+        Ok(view)
     }
 
     /// Returns a read view of this controller's local state, which may be stale. Cancel-safe.

@@ -11,9 +11,9 @@ use stor_proto::satellite::{
 };
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
-use super::Liveness;
 use super::pending::Pending;
 use super::registration_limit::RegistrationLimiter;
+use super::{ChangeQueue, DesiredChanges, Liveness};
 
 /// The queue of messages to one satellite.
 pub(crate) type Outgoing = mpsc::Sender<Result<FromController, tonic::Status>>;
@@ -25,7 +25,11 @@ pub struct Sessions {
     diffs: Pending<ChangedBlocks>,
     remote_requests: Pending<RemoteResponse>,
     chunks: Pending<ChunkResponse>,
-    chunk_limit: ChunkLimit,
+    chunk_limit: Limit<MAX_CHUNKS>,
+    /// Permits for the catalogue reads of a session's admission.
+    pub(crate) admissions: Limit<MAX_ADMISSIONS>,
+    /// Permits to load a desired state that no client is waiting for.
+    pub(crate) background_loads: Limit<MAX_BACKGROUND_LOADS>,
     /// Rate limit on the registration updates that nodes report.
     pub(crate) registration_limiter: RegistrationLimiter,
 }
@@ -40,19 +44,24 @@ const MAX_CHUNKS_PER_SESSION: usize = 4;
 /// Timeout for a chunk, including its wait for the session. A client tries the next controller after 10 s.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(7);
 
-#[derive(Debug)]
-struct ChunkLimit(Semaphore);
+/// When all nodes dial a new leader, they are admitted in turn. Otherwise all would finish late and time out.
+const MAX_ADMISSIONS: usize = 32;
+/// Leaves three of the four database connections to admissions, requests and the reconciler.
+const MAX_BACKGROUND_LOADS: usize = 1;
 
-impl Default for ChunkLimit {
+/// A semaphore with `N` permits.
+#[derive(Debug)]
+pub(crate) struct Limit<const N: usize>(pub(crate) Semaphore);
+
+impl<const N: usize> Default for Limit<N> {
     fn default() -> Self {
-        Self(Semaphore::new(MAX_CHUNKS))
+        Self(Semaphore::new(N))
     }
 }
 
 #[derive(Debug)]
 struct OpenSession {
-    /// Index of the last log entry that affected the node's desired state.
-    desired: watch::Sender<u64>,
+    changes: Arc<ChangeQueue>,
     liveness: Arc<Liveness>,
     out: Outgoing,
     chunk_slots: Arc<Semaphore>,
@@ -64,8 +73,7 @@ pub(crate) struct Claim<'a> {
     sessions: &'a Sessions,
     node: &'a str,
     pub(crate) liveness: Arc<Liveness>,
-    /// Changes when the node's desired state may have changed.
-    pub(crate) touched: watch::Receiver<u64>,
+    pub(crate) changes: Arc<ChangeQueue>,
     /// See [`Liveness::requests`].
     pub(crate) probes: watch::Receiver<u64>,
 }
@@ -101,17 +109,17 @@ impl Sessions {
                 .ended
                 .cancel();
         }
-        let (desired, touched) = watch::channel(0);
+        let changes = Arc::new(ChangeQueue::default());
         let liveness = Arc::new(Liveness::new());
         let claim = Claim {
             sessions: self,
             node,
-            touched,
+            changes: Arc::clone(&changes),
             probes: liveness.requests(),
             liveness: Arc::clone(&liveness),
         };
         let open = OpenSession {
-            desired,
+            changes,
             liveness,
             out: out.clone(),
             chunk_slots: Arc::new(Semaphore::new(MAX_CHUNKS_PER_SESSION)),
@@ -121,15 +129,11 @@ impl Sessions {
     }
 
     /// Notifies sessions that their node's desired state may have changed.
-    pub fn touch(&self, touched: &[(String, u64)]) {
+    pub(crate) fn notify(&self, changes: BTreeMap<String, DesiredChanges>) {
         let open = self.lock();
-        for (node, index) in touched {
-            if let Some(open) = open.get(node) {
-                open.desired.send_if_modified(|at| {
-                    let newer = *index > *at;
-                    *at = (*at).max(*index);
-                    newer
-                });
+        for (node, changes) in changes {
+            if let Some(open) = open.get(&node) {
+                open.changes.add(changes);
             }
         }
     }

@@ -208,7 +208,10 @@ impl Members for Service {
 
 /// Rejects a caller whose key is not the one that last joined under its name.
 pub(crate) async fn check_key(cluster: &Cluster, who: &Identity, key: &KeyId) -> Result<(), Status> {
-    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    let mut view = cluster
+        .session_read_view()
+        .await
+        .map_err(|t| error_status(cluster, &t))?;
     let known = load::identity_key(view.rows(), who.role.as_str(), &who.name).await;
     let timeline = load::timeline(view.rows()).await;
     drop(view);

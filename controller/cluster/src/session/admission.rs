@@ -45,8 +45,13 @@ pub(super) async fn admit<'a>(
     out: &Outgoing,
 ) -> Result<(row::Node, Claim<'a>), Status> {
     let node = hello.node.as_str();
+    let permit = tokio::select! {
+        permit = cluster.sessions.admissions.0.acquire() => permit,
+        () = out.closed() => return Err(Status::unavailable("the satellite stopped waiting for its admission")),
+    };
     let mut record_of_node = registered(cluster, node).await?;
     enrollment::check_key(cluster, &peer.who, &peer.key).await?;
+    drop(permit);
     let registration = wire::registration_data(hello);
     let machine = Machine {
         source: peer.source,
@@ -92,7 +97,10 @@ pub(super) async fn admit<'a>(
 
 /// The node's row, and how long the node has been silent.
 async fn registered(cluster: &Cluster, node: &str) -> Result<(row::Node, Duration), Status> {
-    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    let mut view = cluster
+        .session_read_view()
+        .await
+        .map_err(|t| error_status(cluster, &t))?;
     let row = load::node(view.rows(), node).await;
     let row = row
         .map_err(|e| error_status(cluster, &e.into()))?

@@ -1,21 +1,31 @@
 //! The desired state of a node, built from the catalogue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::SqliteConnection;
 use stor_catalogue::backup;
+use stor_catalogue::load::peers::data_addresses;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
 use stor_catalogue::scrub::Scrub;
-use stor_catalogue::snapshot::{
-    self, Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase, Source,
-};
+use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use stor_proto::satellite as proto;
-use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{SyncState, VolumeRow};
 
 use super::wire::{self, Addresses};
 use crate::security::attach_tokens::Issuer;
+
+/// A node's desired state, or a part of it.
+pub(super) struct Loaded {
+    pub(super) desired: proto::Desired,
+    /// The IDs of the volumes that it covers, or `None` for all.
+    pub(super) scope: Option<Vec<String>>,
+    /// The volumes whose entries depend on tables that the log of changed volumes does not cover.
+    pub(super) volatile: BTreeSet<String>,
+    /// The nodes whose addresses the entries need, and those addresses that are known.
+    pub(super) peers: Vec<String>,
+    pub(super) addresses: Addresses,
+}
 
 /// Loads the desired state of a node, including its attach tokens. Returns `None` if the node is not
 /// registered.
@@ -24,15 +34,103 @@ pub async fn load(
     node: &str,
     issuer: Issuer<'_>,
 ) -> Result<Option<proto::Desired>, sqlx::Error> {
+    let loaded = load_volumes(conn, node, issuer, None).await?;
+    Ok(loaded.map(|loaded| loaded.desired))
+}
+
+/// Like [`load`]. With `scope`, loads only the entries of these volumes and of those with a tombstone on the node.
+pub(super) async fn load_volumes(
+    conn: &mut SqliteConnection,
+    node: &str,
+    issuer: Issuer<'_>,
+    scope: Option<BTreeSet<String>>,
+) -> Result<Option<Loaded>, sqlx::Error> {
     let Some(row) = load::node(conn, node).await? else {
         return Ok(None);
     };
     let pools = load::pools_on(conn, node).await?;
-    let volumes = load::volumes_matching(conn, VolumeFilter::Node(node)).await?;
     let tombstones = load::tombstones(conn, Some(node)).await?;
-    let addresses = addresses(conn).await?;
+    let mut volatile: BTreeSet<_> = tombstones.iter().map(|one| one.volume.to_string()).collect();
+    let scope: Option<Vec<_>> = scope.map(|scope| scope.union(&volatile).cloned().collect());
+    let (volumes, snapshots) = match &scope {
+        Some(ids) => (load::volumes(conn, ids).await?, SnapshotFilter::Volumes(ids)),
+        None => (
+            load::volumes_matching(conn, VolumeFilter::Node(node)).await?,
+            SnapshotFilter::Node(node),
+        ),
+    };
+    let snapshots = snapshot::snapshots(conn, snapshots).await?;
+    let peers = peers(node, &volumes, &snapshots);
+    let addresses = data_addresses(conn, &peers).await?;
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
-    let restoring = backup::restore_targets(conn).await?;
+    add_initial_data(conn, &mut desired, node, &volumes).await?;
+    desired.replicas.extend(tombstones.iter().map(removal));
+    add_snapshots(&mut desired, &snapshots, (node, &addresses), issuer);
+    let by_id: BTreeMap<_, _> = volumes
+        .iter()
+        .map(|one| (one.row.volume.to_string(), one))
+        .collect();
+    for entry in desired
+        .engines
+        .iter_mut()
+        .filter_map(|engine| engine.volume.as_mut())
+    {
+        if let Some(volume) = by_id.get(&entry.volume_id) {
+            entry.attach_token = attach_token(volume, &volume.row, issuer);
+        }
+    }
+    let new = desired
+        .replicas
+        .iter()
+        .filter(|one| one.create || one.awaits_data);
+    volatile.extend(new.map(|one| one.volume_id.clone()));
+    desired.keys = load::signing_keys(conn).await?.iter().map(key).collect();
+    let timeline = load::timeline(conn).await?;
+    desired.timeline = timeline
+        .map(|timeline| timeline.id.to_string())
+        .unwrap_or_default();
+    desired.keep = load::must_retain(conn).await?;
+    desired.cluster = load::cluster_id(conn)
+        .await?
+        .map(|id| id.to_string())
+        .unwrap_or_default();
+    Ok(Some(Loaded {
+        desired,
+        scope,
+        volatile,
+        peers,
+        addresses,
+    }))
+}
+
+/// The nodes to which the node's engines and snapshot rebuilds connect.
+fn peers(node: &str, volumes: &[Volume], snapshots: &[Snapshot]) -> Vec<String> {
+    let attached = volumes
+        .iter()
+        .filter(|one| one.row.owner.as_deref() == Some(node) || one.secondaries.contains_key(node));
+    let members = attached.flat_map(|one| one.row.replicas.values().map(|member| &member.node));
+    let rebuilt = snapshots.iter().filter(|one| {
+        one.replicas
+            .values()
+            .any(|copy| copy.phase == SnapshotReplicaPhase::Creating)
+    });
+    let sources = rebuilt.flat_map(|one| one.replicas.values().map(|copy| &copy.node));
+    let peers: BTreeSet<_> = members.chain(sources).collect();
+    peers.into_iter().cloned().collect()
+}
+
+/// Adds the source of each new replica that is filled from an import, a backup or a snapshot.
+async fn add_initial_data(
+    conn: &mut SqliteConnection,
+    desired: &mut proto::Desired,
+    node: &str,
+    volumes: &[Volume],
+) -> Result<(), sqlx::Error> {
+    let mut locations = volumes.iter().flat_map(|one| one.locations.values());
+    if !locations.any(|location| location.phase == ReplicaPhase::Creating) {
+        return Ok(());
+    }
+    let restoring = BTreeSet::from_iter(backup::restore_targets(conn).await?);
     let transfers = stor_catalogue::transfer::transfers(conn).await?;
     let import_of = |volume: &Volume| {
         let transfer = transfers.iter().find(|one| one.imports(volume.row.volume))?;
@@ -44,126 +142,85 @@ pub async fn load(
         .filter(|one| one.is_importing())
         .filter_map(import_of)
         .collect();
-    for replica in desired
-        .replicas
-        .iter_mut()
-        .filter(|one| one.create && one.in_sync)
-    {
-        replica.import = imports.get(&replica.volume_id).cloned();
-        if replica.import.is_some() || restoring.contains(&replica.volume_id) {
-            (replica.create, replica.awaits_data) = (false, true);
+    let sources = snapshot::sources_on(conn, node).await?.into_iter();
+    let sources: BTreeMap<_, _> = sources
+        .map(|one| ((one.target.0.to_string(), one.target.1.0), one))
+        .collect();
+    for replica in &mut desired.replicas {
+        let source = sources.get(&(replica.volume_id.clone(), replica.replica));
+        replica.source = source.map(|source| proto::SnapshotSource {
+            volume_id: source.volume.to_string(),
+            snapshot_id: source.snapshot.to_string(),
+            replica: source.replica.0,
+        });
+        if replica.create && replica.in_sync {
+            replica.import = imports.get(&replica.volume_id).cloned();
+            if replica.import.is_some() || restoring.contains(&replica.volume_id) {
+                (replica.create, replica.awaits_data) = (false, true);
+            }
         }
     }
-    desired.replicas.extend(tombstones.iter().map(removal));
-    let snapshots = snapshot::snapshots(conn, snapshot::SnapshotFilter::Node(node)).await?;
-    let sources = snapshot::sources_on(conn, node).await?;
-    add_snapshots(&mut desired, node, &snapshots, &sources);
-    add_snapshot_rebuilds(&mut desired, &snapshots, (node, &addresses), issuer);
-    desired.keys = load::signing_keys(conn).await?.iter().map(key).collect();
-    for volume in &volumes {
-        let id = volume.row.volume.to_string();
-        let mut engines = desired
-            .engines
-            .iter_mut()
-            .filter_map(|engine| engine.volume.as_mut());
-        if let Some(entry) = engines.find(|entry| entry.volume_id == id) {
-            entry.attach_token = attach_token(volume, &volume.row, issuer);
-        }
-    }
-    let timeline = load::timeline(conn).await?;
-    desired.timeline = timeline
-        .map(|timeline| timeline.id.to_string())
-        .unwrap_or_default();
-    desired.keep = load::must_retain(conn).await?;
-    desired.cluster = load::cluster_id(conn)
-        .await?
-        .map(|id| id.to_string())
-        .unwrap_or_default();
-    Ok(Some(desired))
+    Ok(())
 }
 
-/// Adds the node's snapshot replicas, the next snapshot for each of its engines, and the source snapshots of
-/// new replicas.
-fn add_snapshots(desired: &mut proto::Desired, node: &str, snapshots: &[Snapshot], sources: &[Source]) {
-    for one in snapshots {
-        let creating = one.phase == SnapshotPhase::Creating;
-        for (replica, copy) in one.replicas.iter().filter(|(_, copy)| copy.node == node) {
-            desired.snapshots.push(proto::SnapshotReplica {
-                volume_id: one.volume.to_string(),
-                snapshot_id: one.id.to_string(),
-                replica: replica.0,
-                pool: copy.pool.clone(),
-                may_create: creating && copy.phase == SnapshotReplicaPhase::Creating,
-                delete: copy.phase == SnapshotReplicaPhase::Deleting,
-                rebuild: None,
-                size_bytes: one.size,
-            });
-        }
-        let id = one.volume.to_string();
-        let is_match = |engine: &&mut proto::Engine| {
-            engine
-                .volume
-                .as_ref()
-                .is_some_and(|volume| volume.volume_id == id)
-        };
-        // Snapshots are sorted by request time, so the oldest is taken first.
-        if let Some(engine) = desired.engines.iter_mut().find(is_match)
-            && !engine.forwards
-            && creating
-            && engine.snapshot_id.is_empty()
-        {
-            engine.snapshot_id = one.id.to_string();
-            engine.snapshot_hold = one.awaits_commit();
-        }
-    }
-    for source in sources {
-        let (volume, number) = (source.target.0.to_string(), source.target.1.0);
-        let is_match =
-            |replica: &&mut proto::Replica| replica.volume_id == volume && replica.replica == number;
-        if let Some(replica) = desired.replicas.iter_mut().find(is_match) {
-            replica.source = Some(proto::SnapshotSource {
-                volume_id: source.volume.to_string(),
-                snapshot_id: source.snapshot.to_string(),
-                replica: source.replica.0,
-            });
-        }
-    }
-}
-
-/// Adds the sources and the token for each snapshot replica that the node must rebuild.
-fn add_snapshot_rebuilds(
+/// Adds the node's snapshot replicas, and the next snapshot for each of its engines.
+fn add_snapshots(
     desired: &mut proto::Desired,
     snapshots: &[Snapshot],
     (node, addresses): (&str, &Addresses),
     issuer: Issuer<'_>,
 ) {
-    for one in snapshots.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
-        let id = one.id.to_string();
-        let new = |(_, copy): &(&ReplicaId, &SnapshotReplica)| {
-            copy.node == node && copy.phase == SnapshotReplicaPhase::Creating
-        };
-        for (replica, _) in one.replicas.iter().filter(new) {
-            let ready = one
-                .replicas
-                .iter()
-                .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
-            let sources = ready.filter_map(|(replica, copy)| {
-                Some(proto::RebuildSource {
-                    replica: replica.0,
-                    address: addresses.get(&copy.node)?.clone(),
-                    node: copy.node.clone(),
-                })
-            });
-            let rebuild = proto::SnapshotRebuild {
+    let mut next = BTreeMap::new();
+    for one in snapshots {
+        let creating = one.phase == SnapshotPhase::Creating;
+        for (replica, copy) in one.replicas.iter().filter(|(_, copy)| copy.node == node) {
+            let is_new = copy.phase == SnapshotReplicaPhase::Creating;
+            desired.snapshots.push(proto::SnapshotReplica {
+                volume_id: one.volume.to_string(),
+                snapshot_id: one.id.to_string(),
+                replica: replica.0,
+                pool: copy.pool.clone(),
+                may_create: creating && is_new,
+                delete: copy.phase == SnapshotReplicaPhase::Deleting,
+                rebuild: (is_new && one.phase == SnapshotPhase::Ready)
+                    .then(|| rebuild(one, addresses, issuer)),
                 size_bytes: one.size,
-                sources: sources.collect(),
-                attach_token: issuer.snapshot_token(one.id).bytes().to_vec(),
-            };
-            let mut entry = desired.snapshots.iter_mut();
-            if let Some(entry) = entry.find(|entry| entry.snapshot_id == id && entry.replica == replica.0) {
-                entry.rebuild = Some(rebuild);
-            }
+            });
         }
+        // Snapshots are sorted by request time, so the oldest is taken first.
+        if creating {
+            next.entry(one.volume.to_string()).or_insert(one);
+        }
+    }
+    for engine in desired.engines.iter_mut().filter(|engine| !engine.forwards) {
+        if let Some(one) = engine
+            .volume
+            .as_ref()
+            .and_then(|volume| next.get(&volume.volume_id))
+        {
+            engine.snapshot_id = one.id.to_string();
+            engine.snapshot_hold = one.awaits_commit();
+        }
+    }
+}
+
+/// The sources and the token for rebuilding a replica of a snapshot.
+fn rebuild(snapshot: &Snapshot, addresses: &Addresses, issuer: Issuer<'_>) -> proto::SnapshotRebuild {
+    let ready = snapshot
+        .replicas
+        .iter()
+        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
+    let sources = ready.filter_map(|(replica, copy)| {
+        Some(proto::RebuildSource {
+            replica: replica.0,
+            address: addresses.get(&copy.node)?.clone(),
+            node: copy.node.clone(),
+        })
+    });
+    proto::SnapshotRebuild {
+        size_bytes: snapshot.size,
+        sources: sources.collect(),
+        attach_token: issuer.snapshot_token(snapshot.id).bytes().to_vec(),
     }
 }
 
@@ -187,13 +244,13 @@ fn key(signer: &TokenSigningKey) -> proto::SigningKey {
     }
 }
 
-/// Loads the address of each node's replica server.
-pub async fn addresses(conn: &mut SqliteConnection) -> Result<Addresses, sqlx::Error> {
-    let nodes = load::nodes(conn).await?;
-    Ok(nodes
-        .into_iter()
-        .filter_map(|node| Some((node.name, node.data_address?)))
-        .collect())
+/// Loads the addresses of a volume's replicas.
+pub(super) async fn addresses(
+    conn: &mut SqliteConnection,
+    row: &VolumeRow,
+) -> Result<Addresses, sqlx::Error> {
+    let nodes: Vec<_> = row.replicas.values().map(|member| member.node.clone()).collect();
+    data_addresses(conn, &nodes).await
 }
 
 /// Builds the desired state of `node` from its rows.

@@ -1,7 +1,7 @@
 //! Satellite sessions: one gRPC stream per satellite, dialled by the satellite and served only by the leader.
 //!
 //! ```text
-//! Hello ──► known node? ──► Welcome, Desired ──► Status in, Desired out on change, responses to Requests
+//! Hello ──► known node? ──► Welcome, Desired ──► Status in, changes out, responses to Requests
 //! ```
 //!
 //! A second session of a node replaces the first only if the first is dead (see `admission`). When leadership
@@ -11,8 +11,10 @@
 mod admission;
 mod backup_jobs;
 pub mod desired;
+pub(crate) mod desired_updates;
 mod limits;
-mod notify;
+pub(crate) mod notify;
+mod publisher;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -24,13 +26,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
-use stor_attach_token::Seconds;
 use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    BackupJobs, Desired, FindChangedBlocks, FromController, FromSatellite, TrustUpdate, Welcome,
-    from_controller, from_satellite,
+    FindChangedBlocks, FromController, FromSatellite, Welcome, from_controller, from_satellite,
 };
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
@@ -42,11 +42,10 @@ pub use limits::SizeLimitedService;
 pub use notify::watch_desired_state;
 
 use self::admission::Peer;
+use self::publisher::Publisher;
 use self::status::StatusReceiver;
 use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader};
 use crate::observed::HEARTBEAT;
-use crate::security::attach_tokens::{self, Issuer};
-use crate::security::ca_rotation;
 use stor_catalogue::load;
 use stor_catalogue::row::Timeline;
 use stor_host::log_limit::SharedLogLimiter;
@@ -64,8 +63,8 @@ const MAX_TENANT_REQUESTS: usize = 64;
 const TENANT_REQUEST_WINDOW: Duration = Duration::from_secs(1);
 /// A satellite that does not send its hello, or does not accept a message, within this time is disconnected.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of the check whether the satellite's attach tokens need renewal.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of the check whether the set of controllers has changed.
+const CONTROLLERS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A session without any message for this long is dead: its satellite has stopped or hangs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Set in the id of a [`FindChanges`] that is a liveness probe. Satellites of every release respond to that
@@ -174,7 +173,6 @@ async fn run(
     let session = Session {
         cluster,
         node: &hello.node,
-        key,
         features,
         status: StatusReceiver::new(features, row.tenant.is_some()),
         is_tenant_node: row.tenant.is_some(),
@@ -185,19 +183,17 @@ async fn run(
             MAX_REQUESTS
         })),
         stuck: CancellationToken::new(),
-        sent: None,
-        sent_jobs: None,
-        sent_trust: None,
-        retain: false,
-        token_period: Seconds::default(),
     };
-    session.serve(incoming, &mut claim).await
+    session.serve(incoming, key, &mut claim).await
 }
 
 /// Loads the catalogue's timeline. It never changes while a controller runs, because a restore creates a new
-/// Raft cluster.
+/// Raft cluster. The admission has brought the local catalogue up to date.
 async fn load_timeline(cluster: &Cluster) -> Result<Timeline, Status> {
-    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    let mut view = cluster
+        .local_read_view()
+        .await
+        .map_err(|t| error_status(cluster, &t))?;
     load::timeline(view.rows())
         .await
         .map_err(|e| error_status(cluster, &e.into()))?
@@ -207,8 +203,6 @@ async fn load_timeline(cluster: &Cluster) -> Result<Timeline, Status> {
 struct Session<'a> {
     cluster: &'a Arc<Cluster>,
     node: &'a str,
-    /// The key that the satellite authenticated with.
-    key: &'a KeyId,
     /// The features that both sides support.
     features: Features,
     status: StatusReceiver,
@@ -218,26 +212,13 @@ struct Session<'a> {
     requests: Arc<Semaphore>,
     /// Cancelled when sending a response times out.
     stuck: CancellationToken,
-    /// The desired state that was sent last, without its revision.
-    sent: Option<Desired>,
-    /// The backup jobs that were sent last.
-    sent_jobs: Option<BackupJobs>,
-    /// The digest of the trust bundle that was sent last, and whether the satellite had to retain its own
-    /// revocations.
-    sent_trust: Option<(String, bool)>,
-    /// Whether the catalogue was restored and may be incomplete, so that the satellite must retain its state.
-    retain: bool,
-    /// The renewal period of the attach tokens that were sent last.
-    token_period: Seconds,
 }
 
 /// The events that wake a session.
 enum Wake {
     Message(Option<Result<Box<FromSatellite>, Status>>),
-    DesiredChanged,
     Probe,
     Tick,
-    CredentialsChanged,
     NotLeader,
     Replaced,
     Silent,
@@ -245,27 +226,38 @@ enum Wake {
     Stuck,
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
     async fn serve(
-        mut self,
-        mut incoming: Streaming<FromSatellite>,
+        self,
+        incoming: Streaming<FromSatellite>,
+        key: &'a KeyId,
         claim: &mut Claim<'_>,
     ) -> Result<(), Status> {
-        let mut leadership = self.cluster.raft.leadership();
         let timeline = load_timeline(self.cluster).await?;
-        let mut welcome = Welcome {
+        let welcome = Welcome {
             controllers: controllers(self.cluster),
             heartbeat_ms: u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX),
             generation: timeline.generation,
             timeline: timeline.id.to_string(),
             features: self.features.bits(),
         };
-        self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
-        let mut credentials = self.cluster.credentials.changes();
-        self.retain = timeline.in_recovery;
-        self.send_trust_bundle().await?;
-        self.send_desired().await?;
-        let mut time = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
+        send(self.out, from_controller::Kind::Welcome(welcome.clone())).await?;
+        let changes = Arc::clone(&claim.changes);
+        let publisher = Publisher::new(&self, key, timeline.in_recovery);
+        tokio::select! {
+            ended = self.receive(incoming, welcome, claim) => ended,
+            Err(status) = publisher.run(&changes) => Err(status),
+        }
+    }
+
+    async fn receive(
+        mut self,
+        mut incoming: Streaming<FromSatellite>,
+        mut welcome: Welcome,
+        claim: &mut Claim<'_>,
+    ) -> Result<(), Status> {
+        let mut leadership = self.cluster.raft.leadership();
+        let mut time = tokio::time::interval(CONTROLLERS_CHECK_INTERVAL);
         time.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut received = tokio::time::Instant::now();
         loop {
@@ -276,9 +268,7 @@ impl Session<'_> {
                 () = self.out.closed() => Wake::HungUp,
                 () = self.stuck.cancelled() => Wake::Stuck,
                 Ok(()) = claim.probes.changed() => Wake::Probe,
-                changed = claim.touched.changed() => if changed.is_ok() { Wake::DesiredChanged } else { Wake::Replaced },
                 _ = time.tick() => Wake::Tick,
-                _ = credentials.changed() => Wake::CredentialsChanged,
                 // The timeout runs from the last received message. Other wake-ups do not prove that the
                 // satellite is alive.
                 message = tokio::time::timeout_at(received + IDLE_TIMEOUT, incoming.next()) => {
@@ -291,32 +281,20 @@ impl Session<'_> {
             // Keep the controller list current: all other controllers may be replaced during one session.
             if matches!(wake, Wake::Tick) && welcome.controllers != controllers(self.cluster) {
                 welcome.controllers = controllers(self.cluster);
-                self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
+                send(self.out, from_controller::Kind::Welcome(welcome.clone())).await?;
             }
             match wake {
                 Wake::Message(Some(Ok(message))) => self.handle_message(*message, &claim.liveness).await?,
                 Wake::Message(Some(Err(status))) => return Err(status),
                 Wake::Message(None) | Wake::HungUp => return Ok(()),
-                Wake::Tick if self.token_period == attach_tokens::period_start(self.node, Seconds::now()) => {
-                }
-                Wake::DesiredChanged | Wake::Tick => {
-                    self.send_desired().await?;
-                    if self
-                        .sent_trust
-                        .as_ref()
-                        .is_none_or(|(_, retain)| *retain != self.retain)
-                    {
-                        self.send_trust_bundle().await?;
-                    }
-                }
+                Wake::Tick => {}
                 Wake::Probe => {
                     let probe = FindChangedBlocks {
                         id: PROBE_FLAG | *claim.probes.borrow_and_update(),
                         ..FindChangedBlocks::default()
                     };
-                    self.send(from_controller::Kind::FindChangedBlocks(probe)).await?;
+                    send(self.out, from_controller::Kind::FindChangedBlocks(probe)).await?;
                 }
-                Wake::CredentialsChanged => self.send_trust_bundle().await?,
                 Wake::NotLeader => return Err(not_leader(self.cluster)),
                 Wake::Replaced => {
                     return Err(Status::aborted("the node opened another session or was deleted"));
@@ -397,90 +375,13 @@ impl Session<'_> {
             None => Ok(()),
         }
     }
+}
 
-    /// Sends the trust bundle if it differs from the one sent last. Ends the session if the satellite's key
-    /// is revoked. The bundle comes from the catalogue, which had applied all committed entries when the
-    /// session started. The credentials of a new leader may be out of date.
-    async fn send_trust_bundle(&mut self) -> Result<(), Status> {
-        let trust_bundle = ca_rotation::committed_trust_bundle(self.cluster).await;
-        let trust_bundle = trust_bundle.map_err(|t| error_status(self.cluster, &t))?;
-        if trust_bundle.revoked.contains(self.key) {
-            return Err(Status::permission_denied(
-                "the node was deleted, or another machine has joined under its name",
-            ));
-        }
-        let trust_state = Some((trust_bundle.digest(), self.retain));
-        if self.sent_trust == trust_state {
-            return Ok(());
-        }
-        self.send(from_controller::Kind::TrustUpdate(TrustUpdate {
-            authorities: trust_bundle
-                .ca_certificates
-                .iter()
-                .map(|one| one.to_vec())
-                .collect(),
-            cross_certificate: trust_bundle
-                .cross_signed
-                .as_ref()
-                .map(|one| one.to_vec())
-                .unwrap_or_default(),
-            revoked: trust_bundle.revoked.to_bytes(),
-            keep: self.retain,
-        }))
-        .await?;
-        self.sent_trust = trust_state;
-        Ok(())
-    }
-
-    /// Sends the node's desired state and its backup jobs, if they differ from those sent last.
-    async fn send_desired(&mut self) -> Result<(), Status> {
-        let issuer = Issuer::new(&self.cluster.signer, self.node);
-        let mut view = self
-            .cluster
-            .read_view()
-            .await
-            .map_err(|t| error_status(self.cluster, &t))?;
-        let loaded = desired::load(view.rows(), self.node, issuer).await;
-        let jobs = if self.features.contains(Features::BACKUPS) && !self.is_tenant_node {
-            let jobs = backup_jobs::load(view.rows(), self.node).await;
-            Some(jobs.map_err(|e| error_status(self.cluster, &e.into()))?)
-        } else {
-            None
-        };
-        drop(view);
-        let Some(mut desired) = loaded.map_err(|e| error_status(self.cluster, &e.into()))? else {
-            return Err(Status::not_found(format!("node {} was deleted", self.node)));
-        };
-        if !self.features.contains(Features::VOLUME_FORMATS) {
-            // A downgraded satellite would write plaintext to an encrypted volume.
-            desired
-                .engines
-                .retain(|engine| engine.sector_size == 0 && engine.wrapped_key.is_empty());
-        }
-        desired.plain_data = self.cluster.policy.plain_data;
-        let content = Desired {
-            revision: 0,
-            ..desired.clone()
-        };
-        self.token_period = issuer.period();
-        self.retain = content.keep;
-        if self.sent.as_ref() != Some(&content) {
-            self.send(from_controller::Kind::Desired(desired)).await?;
-            self.sent = Some(content);
-        }
-        if let Some(jobs) = jobs.filter(|jobs| self.sent_jobs.as_ref() != Some(jobs)) {
-            self.send(from_controller::Kind::BackupJobs(jobs.clone())).await?;
-            self.sent_jobs = Some(jobs);
-        }
-        Ok(())
-    }
-
-    async fn send(&self, kind: from_controller::Kind) -> Result<(), Status> {
-        let message = FromController { kind: Some(kind) };
-        match tokio::time::timeout(MESSAGE_TIMEOUT, self.out.send(Ok(message))).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Status::cancelled("the satellite closed the connection")),
-            Err(_) => Err(Status::deadline_exceeded("timed out sending to the satellite")),
-        }
+async fn send(out: &Outgoing, kind: from_controller::Kind) -> Result<(), Status> {
+    let message = FromController { kind: Some(kind) };
+    match tokio::time::timeout(MESSAGE_TIMEOUT, out.send(Ok(message))).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(_)) => Err(Status::cancelled("the satellite closed the connection")),
+        Err(_) => Err(Status::deadline_exceeded("timed out sending to the satellite")),
     }
 }

@@ -149,7 +149,7 @@ async fn may_access(cluster: &Cluster, node: &str, id: VolumeId) -> Result<bool,
 
 /// Returns an error message if a replica has stored a newer view than the catalogue.
 async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>, RequestError> {
-    let mut view = cluster.read_view().await?;
+    let mut view = cluster.session_read_view().await?;
     let Some(volume) = load::volume(view.rows(), id).await? else {
         return Ok(None);
     };
@@ -163,8 +163,7 @@ async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>,
 }
 
 async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::Kind, RequestError> {
-    let mut view = cluster.read_view().await?;
-    let addresses = desired::addresses(view.rows()).await?;
+    let mut view = cluster.session_read_view().await?;
     Ok(match load::volume(view.rows(), id).await? {
         Some(volume) if volume.unverified => {
             let message = format!(
@@ -174,6 +173,7 @@ async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::
             rejected(STALE_CATALOGUE_CODE, message, None)
         }
         Some(volume) => {
+            let addresses = desired::addresses(view.rows(), &volume.row).await?;
             let mut response = wire::volume(&volume.row, &volume.name, &addresses);
             response.attach_token =
                 desired::attach_token(&volume, &volume.row, Issuer::new(&cluster.signer, node));
@@ -189,7 +189,7 @@ async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::
 /// immediately.
 async fn encode_row(cluster: &Cluster, node: &str, row: VolumeRow) -> Result<proto::Volume, RequestError> {
     let mut view = cluster.local_read_view().await?;
-    let addresses = desired::addresses(view.rows()).await?;
+    let addresses = desired::addresses(view.rows(), &row).await?;
     let volume = load::volume(view.rows(), row.volume).await?;
     let name = volume.as_ref().map_or("", |volume| volume.name.as_str());
     let mut response = wire::volume(&row, name, &addresses);

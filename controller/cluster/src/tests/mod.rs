@@ -9,6 +9,7 @@
 
 mod backups;
 mod class_change;
+mod desired_deltas;
 #[path = "../../../catalogue/src/tests/dump.rs"]
 mod dump;
 #[path = "../../../catalogue/src/tests/fixture.rs"]

@@ -1,0 +1,64 @@
+//! The changes to a node's desired state that its session has not sent yet.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+/// With more changed volumes than this, the session loads the node's whole state.
+const MAX_VOLUMES: usize = 4096;
+
+/// What may have changed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DesiredChanges {
+    /// Index of the last log entry that affected the node, or 0 if the changes can wait for such an entry.
+    pub(crate) revision: u64,
+    /// The changed volumes are unknown.
+    pub(crate) all: bool,
+    /// IDs of changed volumes that are stored or attached on the node.
+    pub(crate) volumes: BTreeSet<String>,
+    /// IDs of changed volumes that may have left the node.
+    pub(crate) others: BTreeSet<String>,
+    /// A client may be waiting, unlike for a change that affects all nodes.
+    pub(crate) is_urgent: bool,
+}
+
+/// Collects the changes for one session.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeQueue {
+    changes: Mutex<DesiredChanges>,
+    added: Notify,
+}
+
+impl ChangeQueue {
+    pub(crate) fn add(&self, new: DesiredChanges) {
+        let mut changes = self.lock();
+        changes.revision = changes.revision.max(new.revision);
+        changes.is_urgent |= new.is_urgent;
+        changes.volumes.extend(new.volumes);
+        changes.others.extend(new.others);
+        changes.all |= new.all || changes.volumes.len() + changes.others.len() > MAX_VOLUMES;
+        if changes.all {
+            changes.volumes.clear();
+            changes.others.clear();
+        }
+        if new.revision > 0 {
+            self.added.notify_one();
+        }
+    }
+
+    /// Waits until the collected changes meet a condition. There must be only one waiter. Cancel-safe.
+    pub(crate) async fn wait_for(&self, condition: fn(&DesiredChanges) -> bool) {
+        while !condition(&self.lock()) {
+            self.added.notified().await;
+        }
+    }
+
+    pub(crate) fn take(&self) -> DesiredChanges {
+        std::mem::take(&mut self.lock())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DesiredChanges> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,121 @@
+//! The desired state messages of one session: a whole state, and then deltas for which only the changed volumes
+//! are loaded.
+
+use std::collections::BTreeSet;
+
+use sqlx::SqliteConnection;
+use stor_catalogue::load::peers::data_addresses;
+use stor_proto::Features;
+use stor_proto::delta::DesiredTracker;
+use stor_proto::satellite::from_controller::Kind;
+
+use super::desired::{self, Loaded};
+use super::wire::Addresses;
+use crate::cluster::DesiredChanges;
+use crate::security::attach_tokens::Issuer;
+
+/// The result of [`DesiredUpdates::next`].
+#[derive(Debug)]
+pub(crate) enum Update {
+    Unchanged,
+    Send(Box<Kind>),
+    NodeDeleted,
+}
+
+#[derive(Debug)]
+pub(crate) struct DesiredUpdates {
+    features: Features,
+    plain_data: bool,
+    sent: Option<DesiredTracker>,
+    /// See [`Loaded::volatile`].
+    volatile: BTreeSet<String>,
+    /// The nodes whose addresses were sent. A new address changes no volume, but their entries.
+    peers: BTreeSet<String>,
+    addresses: Addresses,
+}
+
+impl DesiredUpdates {
+    pub(crate) fn new(features: Features, plain_data: bool) -> Self {
+        Self {
+            features,
+            plain_data,
+            sent: None,
+            volatile: BTreeSet::new(),
+            peers: BTreeSet::new(),
+            addresses: Addresses::new(),
+        }
+    }
+
+    /// Whether the last state told the satellite to retain what it does not mention, or `None` before the first.
+    pub(super) fn retains(&self) -> Option<bool> {
+        self.sent.as_ref().map(|sent| sent.node().keep)
+    }
+
+    /// Loads the changes from a transaction that began after they were collected. The message must be sent.
+    pub(crate) async fn next(
+        &mut self,
+        conn: &mut SqliteConnection,
+        (node, issuer): (&str, Issuer<'_>),
+        changes: DesiredChanges,
+    ) -> Result<Update, sqlx::Error> {
+        let revision = changes.revision;
+        let scope = self.scope(conn, changes).await?;
+        let Some(loaded) = desired::load_volumes(conn, node, issuer, scope).await? else {
+            return Ok(Update::NodeDeleted);
+        };
+        let Loaded {
+            mut desired,
+            scope,
+            volatile,
+            peers,
+            addresses,
+        } = loaded;
+        if let Some(sent) = self.sent.as_ref().filter(|_| scope.is_some()) {
+            // The transaction may include later entries, whose volumes were not loaded.
+            desired.revision = revision.max(sent.node().revision);
+        } else {
+            (self.peers, self.addresses) = Default::default();
+        }
+        self.volatile = volatile;
+        self.peers.extend(peers);
+        self.addresses.extend(addresses);
+        if !self.features.contains(Features::VOLUME_FORMATS) {
+            // A downgraded satellite would write plaintext to an encrypted volume.
+            desired
+                .engines
+                .retain(|engine| engine.sector_size == 0 && engine.wrapped_key.is_empty());
+        }
+        desired.plain_data = self.plain_data;
+        let message = match &mut self.sent {
+            Some(sent) if self.features.contains(Features::DELTAS) => {
+                sent.update(desired, scope.as_deref()).map(Kind::DesiredDelta)
+            }
+            Some(sent) => sent.update(desired.clone(), None).map(|_| Kind::Desired(desired)),
+            None => {
+                self.sent = Some(DesiredTracker::new(desired.clone()));
+                Some(Kind::Desired(desired))
+            }
+        };
+        Ok(message.map_or(Update::Unchanged, |message| Update::Send(Box::new(message))))
+    }
+
+    /// The volumes to load, or `None` for all.
+    async fn scope(
+        &self,
+        conn: &mut SqliteConnection,
+        changes: DesiredChanges,
+    ) -> Result<Option<BTreeSet<String>>, sqlx::Error> {
+        let is_incremental = self.features.contains(Features::DELTAS) && !changes.all;
+        let Some(sent) = self.sent.as_ref().filter(|_| is_incremental) else {
+            return Ok(None);
+        };
+        let peers = Vec::from_iter(self.peers.clone());
+        if data_addresses(conn, &peers).await? != self.addresses {
+            return Ok(None);
+        }
+        let mut scope = changes.volumes;
+        scope.extend(changes.others.into_iter().filter(|id| sent.has_volume(id)));
+        scope.extend(self.volatile.iter().cloned());
+        Ok(Some(scope))
+    }
+}

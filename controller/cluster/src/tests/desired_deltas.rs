@@ -1,0 +1,94 @@
+//! After every command, the deltas of a session must lead to the node's whole desired state.
+
+use stor_proto::Features;
+use stor_proto::delta::DesiredState;
+use stor_proto::satellite::Desired;
+use stor_proto::satellite::from_controller::Kind;
+
+use super::*;
+use crate::cluster::ChangeQueue;
+use crate::security::attach_tokens::Issuer;
+use crate::session::desired;
+use crate::session::desired_updates::{DesiredUpdates, Update};
+use crate::session::notify::Cursor;
+
+#[tokio::test]
+async fn deltas_follow_the_catalogue_and_name_only_changed_volumes() {
+    let new_address = Action::NodeReported {
+        name: "s2".into(),
+        info: ReportedNodeInfo {
+            data_address: Some("10.0.0.2:3371".into()),
+            version: "0.1.0".into(),
+            boot_id: "b".into(),
+            transports: Vec::new(),
+        },
+    };
+    let detach = Change::Detach {
+        expect: Epoch(1),
+        clean: true,
+        milestone: Milestone(0),
+    };
+    let commands = [
+        Action::Attach(attach(1, "k1", 0)),
+        new_address,
+        Action::CreateVolume(volume(2)),
+        observed("s1", 2, 0),
+        create_snapshots(1, "a", &[1]),
+        ready(of(1, 1), 1, view()),
+        change_of(1, detach),
+        back(1, 77, &[0, 1]),
+        observed("s1", 1, 2),
+        observed("s2", 1, 3),
+        replica_removed("s1", 1, 0),
+    ];
+    let mut c = with_volume().await;
+    let (signer, _) = stor_attach_token::Signer::generate().unwrap();
+    let mut sessions = ["s1", "s2", "k1"].map(|node| {
+        let updates = DesiredUpdates::new(Features::SUPPORTED, false);
+        (
+            (node, Issuer::new(&signer, node)),
+            updates,
+            ChangeQueue::default(),
+            DesiredState::default(),
+        )
+    });
+    let mut cursor = Cursor::default();
+    for command in std::iter::once(None).chain(commands.map(Some)) {
+        let step = format!("after {command:?}");
+        if let Some(command) = command {
+            let command = Command {
+                at: "2026-01-01T00:00:00Z".into(),
+                principal: None,
+                action: command,
+            };
+            c.index += 1;
+            stor_catalogue::apply(&mut c.conn, c.index, &command)
+                .await
+                .unwrap()
+                .unwrap();
+        }
+        let mut changes = cursor.advance(&mut c.conn, || true).await.unwrap();
+        for (session, updates, queue, state) in &mut sessions {
+            let changes = changes.remove(session.0).unwrap_or_default();
+            assert!(!changes.all, "{step}");
+            let is_touched = changes.revision > 0;
+            queue.add(changes);
+            if !is_touched {
+                continue;
+            }
+            if let Update::Send(message) = updates.next(&mut c.conn, *session, queue.take()).await.unwrap() {
+                match *message {
+                    Kind::Desired(whole) if *state == DesiredState::default() => *state = whole.into(),
+                    Kind::DesiredDelta(delta) if delta.volumes.len() == 1 => state.apply(&delta).unwrap(),
+                    other => panic!("{step}: {other:?}"),
+                }
+            }
+            let whole = desired::load(&mut c.conn, session.0, session.1)
+                .await
+                .unwrap()
+                .unwrap();
+            let revision = state.node().revision;
+            assert_eq!(*state, Desired { revision, ..whole }.into(), "{step}");
+        }
+    }
+}
