@@ -22,6 +22,7 @@ pub mod replica_server;
 pub mod snapshot;
 pub mod state_dir;
 pub mod state_file;
+mod state_journal;
 mod unfinished_replica;
 
 // Mutations are deliberate bugs for tests. A binary that serves data must never be built with them.

@@ -35,22 +35,29 @@ pub enum StateFileError {
 /// Reads a versioned record, or returns `None` if the file does not exist. The version is checked first,
 /// because this release may not understand the other fields of a newer record.
 pub fn read_record<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Option<T>, StateFileError> {
+    read(path)?.map(|text| parse_record(&text, newest)).transpose()
+}
+
+/// Reads a file, or returns `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, StateFileError> {
+    match fs::read(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(StateFileError::Read(source)),
+    }
+}
+
+/// Parses the content of a file for [`read_record`].
+pub(crate) fn parse_record<T: DeserializeOwned>(text: &[u8], newest: u32) -> Result<T, StateFileError> {
     #[derive(Deserialize)]
     struct Version {
         version: u32,
     }
-    let text = match fs::read(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(StateFileError::Read(source)),
-    };
-    let Version { version } = serde_json::from_slice(&text).map_err(StateFileError::Corrupt)?;
+    let Version { version } = serde_json::from_slice(text).map_err(StateFileError::Corrupt)?;
     if version > newest {
         return Err(StateFileError::Newer(version));
     }
-    serde_json::from_slice(&text)
-        .map(Some)
-        .map_err(StateFileError::Corrupt)
+    serde_json::from_slice(text).map_err(StateFileError::Corrupt)
 }
 
 /// Atomically replaces the content of `path`. The new content is durable when this returns.

@@ -16,7 +16,8 @@ use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_replication::volume_row::Change;
 use stor_satellite::agent::controller_selection::Dialer;
-use stor_satellite::agent::session::{Session, SessionChannels, spawn};
+use stor_satellite::agent::session::{DesiredUpdate, Session, SessionChannels, spawn};
+use stor_satellite::agent::status::SharedStatus;
 use stor_satellite::catalogue_requests::{self, CatalogueClient, CatalogueRequest, Reply};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
@@ -28,8 +29,8 @@ use crate::fake_controller::{self, Behavior, accept_session, controller, leader,
 /// The satellite's end of the session channels.
 struct Satellite {
     client: CatalogueClient,
-    status: watch::Sender<Option<Arc<proto::Status>>>,
-    desired: mpsc::Receiver<proto::Desired>,
+    status: watch::Sender<Option<SharedStatus>>,
+    desired: mpsc::Receiver<DesiredUpdate>,
     directory: TempDir,
 }
 
@@ -73,7 +74,7 @@ impl Satellite {
             desired_revision: revision,
             ..Default::default()
         };
-        self.status.send_replace(Some(Arc::new(status)));
+        self.status.send_replace(Some(status.into()));
     }
 }
 
@@ -243,7 +244,7 @@ fn session_thread_keeps_running_while_the_agent_hangs() {
     agent.block_on(async {
         let directory = TempDir::new().unwrap();
         let (_client, requests) = catalogue_requests::channel();
-        let (_status, status) = watch::channel(Some(Arc::new(proto::Status::default())));
+        let (_status, status) = watch::channel(Some(SharedStatus::default()));
         let (desired, _desired) = mpsc::channel(1);
         let ends = SessionChannels {
             status,
@@ -324,7 +325,26 @@ async fn desired_state_is_delivered() {
             ..Default::default()
         }))
         .await;
-    assert_eq!(satellite.desired.recv().await.unwrap().revision, 7);
+    let whole = satellite.desired.recv().await.unwrap();
+    assert!(matches!(whole, DesiredUpdate::Whole(whole) if whole.revision == 7));
+
+    let delta = proto::DesiredDelta {
+        base_revision: 7,
+        volumes: Vec::new(),
+        changed: Some(proto::Desired {
+            revision: 8,
+            ..Default::default()
+        }),
+    };
+    connection.send(FromController::DesiredDelta(delta.clone())).await;
+    assert_eq!(
+        satellite.desired.recv().await,
+        Some(DesiredUpdate::Delta(delta.clone()))
+    );
+    // A delta that does not follow the previous message ends the session.
+    connection.send(FromController::DesiredDelta(delta)).await;
+    accept_session(&mut incoming).await;
+    assert!(satellite.desired.is_empty());
 }
 
 #[tokio::test]

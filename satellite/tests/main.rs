@@ -3,6 +3,7 @@
 //! They are one binary, so that they are linked once. A new suite needs a `mod` line here.
 
 mod agent_engines;
+mod agent_journal;
 mod agent_pools;
 mod agent_run;
 mod agent_session;

@@ -5,6 +5,9 @@
 //! replica is reported as ready. If its files were lost before that report (an unmounted disk, an emptied
 //! directory), an empty replica would be created as a member of the in-sync set, and the volume's data would
 //! be lost. Anything recorded here has existed before and is never created again.
+//!
+//! The file is JSON. In a large one, [journal records](crate::state_journal) with created and deleted replicas may
+//! follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +22,7 @@ use crate::pool::lvm::{Device, ThinSpec};
 use crate::pool::write_cache_id::WriteCache;
 use crate::pool::{Kind, PoolSpec};
 use crate::state_file::{self, ReplaceError, StateFileError};
+use crate::state_journal::{self, Journal};
 
 /// The newest file format version that this binary can read.
 const VERSION: u32 = 1;
@@ -112,6 +116,36 @@ struct Content {
     created: BTreeSet<(VolumeId, ReplicaId)>,
 }
 
+/// The payload of a journal record: replicas, each with whether it was created or deleted.
+type Record = Vec<((VolumeId, ReplicaId), bool)>;
+
+impl Content {
+    fn apply(&mut self, record: &Record) {
+        for (key, is_created) in record {
+            if *is_created {
+                self.created.insert(*key);
+            } else {
+                self.created.remove(key);
+            }
+        }
+    }
+
+    /// Returns the content with its records applied, and whether there are any.
+    fn read(path: &Path) -> Result<Option<(Self, bool)>, StateFileError> {
+        let Some(file) = state_file::read(path)? else {
+            return Ok(None);
+        };
+        // A record starts with a zero byte, and JSON has none.
+        let (text, tail) = file.split_at(file.iter().position(|byte| *byte == 0).unwrap_or(file.len()));
+        let mut content: Self = state_file::parse_record(text, VERSION)?;
+        let damaged = || StateFileError::Corrupt(serde::de::Error::custom("a journal record is damaged"));
+        for record in state_journal::records(text, tail).ok_or_else(damaged)? {
+            content.apply(&serde_json::from_slice(record).map_err(StateFileError::Corrupt)?);
+        }
+        Ok(Some((content, !tail.is_empty())))
+    }
+}
+
 /// An error reading or writing the inventory.
 #[derive(Debug, Error)]
 pub enum InventoryError {
@@ -151,24 +185,30 @@ pub enum InventoryError {
 pub struct Inventory {
     path: PathBuf,
     content: Content,
+    journal: Journal,
 }
 
 impl Inventory {
     /// Loads the inventory. A missing file is an empty inventory.
     pub fn load(path: &Path) -> Result<Self, InventoryError> {
         let path = path.to_owned();
-        let content = match state_file::read_record(&path, VERSION) {
-            Ok(Some(content)) => content,
-            Ok(None) => Content {
-                version: VERSION,
-                pools: BTreeMap::new(),
-                created: BTreeSet::new(),
-            },
+        let empty = Content {
+            version: VERSION,
+            pools: BTreeMap::new(),
+            created: BTreeSet::new(),
+        };
+        let (content, has_records) = match Content::read(&path) {
+            Ok(found) => found.unwrap_or((empty, false)),
             Err(StateFileError::Read(source)) => return Err(InventoryError::Read { path, source }),
             Err(StateFileError::Corrupt(source)) => return Err(InventoryError::Corrupt { path, source }),
             Err(StateFileError::Newer(version)) => return Err(InventoryError::Newer { path, version }),
         };
-        Ok(Self { path, content })
+        let journal = Journal::new(&path, has_records);
+        Ok(Self {
+            path,
+            content,
+            journal,
+        })
     }
 
     /// Returns the record of the pool with this name and path, if it has been used before.
@@ -239,45 +279,64 @@ impl Inventory {
         &mut self,
         changes: impl IntoIterator<Item = InventoryChange>,
     ) -> Result<(), InventoryError> {
-        let mut content = self.content.clone();
+        let (mut pools, mut replicas) = (self.content.pools.clone(), BTreeMap::new());
         for change in changes {
             match change {
                 InventoryChange::Pool(name, mut pool) => {
                     // The controller sends the revision only until the pool is reported as ready, so keep the
                     // recorded one.
                     if pool.revision == 0 {
-                        pool.revision = content.pools.get(&name).map_or(0, |before| before.revision);
+                        pool.revision = pools.get(&name).map_or(0, |before| before.revision);
                     }
                     // A request that adopts an existing pool names no disks, so keep the recorded ones.
-                    if let Some(before) = content.pools.get(&name)
+                    if let Some(before) = pools.get(&name)
                         && before.id == pool.id
                         && pool.disks.is_empty()
                     {
                         pool.disks.clone_from(&before.disks);
                     }
-                    content.pools.insert(name, pool);
+                    pools.insert(name, pool);
                 }
                 InventoryChange::PoolRemoved(name) => {
-                    content.pools.remove(&name);
+                    pools.remove(&name);
                 }
                 InventoryChange::Created(volume, replica) => {
-                    content.created.insert((volume, replica));
+                    replicas.insert((volume, replica), true);
                 }
                 InventoryChange::Deleted(volume, replica) => {
-                    content.created.remove(&(volume, replica));
+                    replicas.insert((volume, replica), false);
                 }
             }
         }
-        if content == self.content {
+        replicas.retain(|key, is_created| self.content.created.contains(key) != *is_created);
+        let record = Record::from_iter(replicas);
+        if pools == self.content.pools && (record.is_empty() || self.journal.append(&self.encode(&record)?)) {
+            self.content.apply(&record);
             return Ok(());
         }
-        let text = serde_json::to_vec(&content).map_err(|source| InventoryError::Corrupt {
-            path: self.path.clone(),
-            source,
-        })?;
-        state_file::replace(&self.path, &text)?;
+        let mut content = Content {
+            pools,
+            ..self.content.clone()
+        };
+        content.apply(&record);
+        self.journal.replace(&self.encode(&content)?)?;
         self.content = content;
         Ok(())
+    }
+
+    /// Rewrites the file without journal records, which release 0.1.0 cannot read.
+    pub fn compact(&mut self) -> Result<(), InventoryError> {
+        if self.journal.has_records() {
+            self.journal.replace(&self.encode(&self.content)?)?;
+        }
+        Ok(())
+    }
+
+    fn encode(&self, value: &impl Serialize) -> Result<Vec<u8>, InventoryError> {
+        serde_json::to_vec(value).map_err(|source| InventoryError::Corrupt {
+            path: self.path.clone(),
+            source,
+        })
     }
 }
 

@@ -14,13 +14,14 @@ use std::time::Duration;
 use stor_encryption::Passphrase;
 use stor_proto::local as proto;
 use stor_proto::local::local_server::{Local, LocalServer};
-use stor_proto::satellite::{EngineState, EngineStatus, Status as NodeStatus};
+use stor_proto::satellite::{EngineState, EngineStatus};
 use stor_replication::ids::{Epoch, VolumeId};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
+use super::status::SharedStatus;
 use crate::attach::kernel::KernelDevices;
 use crate::attach::keys::Keys;
 use crate::catalogue_requests::{CatalogueClient, CatalogueRequest, Reply};
@@ -66,7 +67,7 @@ pub(super) fn attached(desired: &Desired) -> Vec<Attached> {
 pub(super) struct LocalApi {
     pub(super) node: String,
     pub(super) attached: watch::Receiver<Vec<Attached>>,
-    pub(super) status: watch::Receiver<Option<Arc<NodeStatus>>>,
+    pub(super) status: watch::Receiver<Option<SharedStatus>>,
     pub(super) devices: Arc<KernelDevices>,
     pub(super) keys: Arc<Keys>,
     pub(super) asker: CatalogueClient,
@@ -97,9 +98,8 @@ impl LocalApi {
 
     fn status(&self, attached: &Attached) -> Option<EngineStatus> {
         let id = attached.volume.to_string();
-        let status = self.status.borrow();
-        let mut engines = status.as_ref()?.engines.iter();
-        engines.find(|engine| engine.volume_id == id).cloned()
+        let status = self.status.borrow().clone()?;
+        status.lock().engine(&id).cloned()
     }
 
     /// Asks the catalogue whether the volume is unformatted. With `used`, marks the volume as used first.

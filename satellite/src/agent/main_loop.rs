@@ -4,14 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_proto::delta::{Change, DesiredState};
 use stor_proto::satellite as proto;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::local_api::{self, Attached};
 use super::quarantine::{self, Quarantine};
-use super::session::Command;
+use super::session::{Command, DesiredUpdate};
 use super::state_space::SpaceWatch;
+use super::status::SharedStatus;
 use super::storage::{JobResult, Storage};
 use super::{AgentError, ShutdownMode};
 use crate::attach::{Volumes, process, transports};
@@ -58,7 +60,7 @@ pub(super) struct Node {
     store: Store,
     storage: Storage,
     volumes: Volumes,
-    status: watch::Sender<Option<Arc<proto::Status>>>,
+    status: watch::Sender<Option<SharedStatus>>,
     attached: watch::Sender<Vec<Attached>>,
     changed: Arc<Notify>,
     disks: Vec<Disk>,
@@ -66,8 +68,10 @@ pub(super) struct Node {
     state_space: SpaceWatch,
     scan_options: ScanOptions,
     last_report: Instant,
-    /// A desired state that could not be written to disk and will be retried.
-    unwritten: Option<proto::Desired>,
+    /// The controller's last desired state, to which its deltas apply.
+    received: DesiredState,
+    /// That state could not be written to disk and will be retried.
+    unwritten: bool,
     retried: Instant,
     /// The last write error that was logged.
     last_logged_error: String,
@@ -78,7 +82,7 @@ pub(super) struct Node {
 }
 
 enum Event {
-    Desired(Box<proto::Desired>),
+    Desired(Box<DesiredUpdate>),
     Storage(Box<JobResult>),
     Volumes,
     Disks(Vec<Disk>, Vec<Mount>),
@@ -93,10 +97,7 @@ impl Node {
         store: Store,
         storage: Storage,
         volumes: Volumes,
-        (status, attached): (
-            watch::Sender<Option<Arc<proto::Status>>>,
-            watch::Sender<Vec<Attached>>,
-        ),
+        (status, attached): (watch::Sender<Option<SharedStatus>>, watch::Sender<Vec<Attached>>),
         changed: Arc<Notify>,
         scan_options: ScanOptions,
     ) -> Self {
@@ -114,7 +115,8 @@ impl Node {
             mounts: Vec::new(),
             scan_options,
             last_report: Instant::now(),
-            unwritten: None,
+            received: DesiredState::default(),
+            unwritten: false,
             retried: Instant::now(),
             last_logged_error: String::new(),
             write_failed: None,
@@ -125,7 +127,7 @@ impl Node {
     /// temporarily unwritable must not take the node's replicas offline.
     pub(super) async fn run(
         mut self,
-        mut desired: mpsc::Receiver<proto::Desired>,
+        mut desired: mpsc::Receiver<DesiredUpdate>,
         mut storage: mpsc::Receiver<JobResult>,
         mut commands: mpsc::Receiver<Command>,
         mut shutdown: watch::Receiver<Option<ShutdownMode>>,
@@ -187,10 +189,7 @@ impl Node {
     fn apply(&mut self, event: Event) -> bool {
         let mut status_changed = true;
         match event {
-            Event::Desired(desired) => {
-                self.unwritten = None;
-                self.accept(*desired);
-            }
+            Event::Desired(update) => self.receive(*update),
             Event::Storage(done) => {
                 let written = self.storage.handle_job_result(*done);
                 self.record_write_result(written.map_err(AgentError::from));
@@ -219,10 +218,8 @@ impl Node {
             Event::Tick => {
                 status_changed = false;
                 self.storage.tick();
-                if self.retried.elapsed() >= WRITE_RETRY_INTERVAL
-                    && let Some(desired) = self.unwritten.take()
-                {
-                    self.accept(desired);
+                if self.unwritten && self.retried.elapsed() >= WRITE_RETRY_INTERVAL {
+                    self.accept(self.received.to_message());
                 }
             }
         }
@@ -252,10 +249,33 @@ impl Node {
         }
     }
 
+    fn receive(&mut self, update: DesiredUpdate) {
+        let delta = match update {
+            DesiredUpdate::Whole(desired) => {
+                self.received = desired.clone().into();
+                return self.accept(desired);
+            }
+            DesiredUpdate::Delta(delta) => delta,
+        };
+        // The session passes on only deltas that follow the previous update.
+        if let Err(error) = self.received.apply(&delta) {
+            tracing::error!(%error, "cannot apply the desired state; nothing was changed");
+        } else if !self.quarantined
+            && let Some(volumes) = self.store.accept_delta(&delta)
+            && let Some(desired) = self.store.desired()
+        {
+            self.storage.set_volumes(desired, &volumes);
+            self.reconcile_attachments();
+        } else {
+            self.accept(self.received.to_message());
+        }
+    }
+
     fn accept(&mut self, desired: proto::Desired) {
+        self.unwritten = false;
         let revision = desired.revision;
         let paths = &self.paths;
-        let accepted: Result<Accepted, AgentError> = self.store.accept(desired.clone(), |accepted| {
+        let accepted: Result<Accepted, AgentError> = self.store.accept(desired, |accepted| {
             for (volume, epoch) in &accepted.possibly_used {
                 paths.create_engine_dirs(*volume)?;
                 if process::used_epoch(paths, *volume) < *epoch {
@@ -278,7 +298,7 @@ impl Node {
             }
             // Do not act on a desired state that is not on disk, because it would be forgotten after a crash.
             Err(error) => {
-                self.unwritten = Some(desired);
+                self.unwritten = true;
                 self.retried = Instant::now();
                 return self.record_write_result(Err(error));
             }
@@ -294,7 +314,7 @@ impl Node {
             "another machine is running as this node; this machine will run no engines and serve no \
              replicas until it joins with a new token"
         );
-        (self.quarantined, self.unwritten) = (true, None);
+        (self.quarantined, self.unwritten) = (true, false);
         quarantine::kill_engines(&self.paths);
         let restricted = self.store.desired().map(quarantine::restrict);
         self.volumes
@@ -306,6 +326,12 @@ impl Node {
     fn reconcile(&mut self) {
         if let Some(desired) = self.store.desired() {
             self.storage.set(desired);
+        }
+        self.reconcile_attachments();
+    }
+
+    fn reconcile_attachments(&mut self) {
+        if let Some(desired) = self.store.desired() {
             self.volumes.set(desired);
             let attached = local_api::attached(desired);
             self.attached.send_if_modified(|current| {
@@ -323,11 +349,10 @@ impl Node {
         let failing = self
             .write_failed
             .is_some_and(|at| at.elapsed() < 5 * WRITE_RETRY_INTERVAL);
-        let status = proto::Status {
+        let node = proto::Status {
             desired_revision: self.store.desired().map_or(0, |desired| desired.revision),
             pools: self.storage.pools(),
             left_pools: self.storage.unreleased_pools(),
-            replicas: self.storage.replicas(),
             engines: self.volumes.status(),
             disks: self.disks.iter().map(disk_message).collect(),
             mounts: self.mounts.iter().map(mount_message).collect(),
@@ -337,7 +362,6 @@ impl Node {
                 .map(|desired| desired.timeline.clone())
                 .unwrap_or_default(),
             searched: self.storage.is_searched(),
-            snapshots: self.storage.snapshot_replicas(),
             state_directory: Some(self.state_space.report(if failing {
                 &self.last_logged_error
             } else {
@@ -345,20 +369,25 @@ impl Node {
             })),
             backup_jobs: self.storage.backup_jobs(),
             ublk_exhausted: transports::is_ublk_exhausted(),
-            // The session fills in these two fields.
-            trust_digest: String::new(),
-            revoked: Vec::new(),
+            // The session fills in the trust digest and the revoked keys.
+            ..proto::Status::default()
         };
-        let previous = self.status.borrow().clone();
-        let status_changed = previous
-            .as_deref()
-            .is_none_or(|previous| without_counters(previous) != without_counters(&status));
+        let volumes = self.storage.take_volume_reports();
+        let published = self.status.borrow().clone();
+        let is_first = published.is_none();
+        let shared = published.unwrap_or_default();
+        let mut status = shared.lock();
+        let mut change = status.set_node(node);
+        for (volume, replicas, snapshots) in volumes {
+            change = change.max(status.set_volume(&volume.to_string(), replicas, snapshots));
+        }
+        drop(status);
         let due = self.last_report.elapsed() >= COUNTER_REPORT_INTERVAL;
         if due {
             self.last_report = Instant::now();
         }
-        if status_changed || (due && previous.as_deref() != Some(&status)) {
-            self.status.send_replace(Some(Arc::new(status)));
+        if is_first || change == Change::State || (due && change == Change::Counters) {
+            self.status.send_replace(Some(shared));
         }
     }
 
@@ -381,6 +410,13 @@ impl Node {
             self.volumes
                 .wait_for_local_replica_removal(Instant::now() + REPLICA_RELEASE_TIMEOUT)
                 .await;
+        }
+        let compacted = [
+            self.store.compact().map_err(AgentError::from),
+            self.storage.compact_inventory().map_err(AgentError::from),
+        ];
+        for error in compacted.into_iter().filter_map(Result::err) {
+            tracing::warn!(%error, "cannot compact a state file");
         }
     }
 }
@@ -474,39 +510,4 @@ fn disk_message(disk: &Disk) -> proto::Disk {
             _ => String::new(),
         },
     }
-}
-
-/// Returns the status without the counters that change continuously.
-fn without_counters(status: &proto::Status) -> proto::Status {
-    let mut status = status.clone();
-    for mount in &mut status.mounts {
-        mount.free_bytes = 0;
-    }
-    if let Some(directory) = &mut status.state_directory {
-        directory.free_bytes = 0;
-    }
-    for pool in &mut status.pools {
-        pool.free_bytes = 0;
-        pool.metadata_used_bytes = 0;
-    }
-    for replica in &mut status.replicas {
-        replica.allocated_bytes = 0;
-    }
-    for copy in &mut status.snapshots {
-        (copy.allocated_bytes, copy.exclusive_bytes, copy.exclusive_unknown) = (0, 0, false);
-    }
-    for job in &mut status.backup_jobs {
-        job.done_bytes = 0;
-    }
-    for engine in &mut status.engines {
-        engine.counters = None;
-        engine.io_wait_seconds = 0;
-        for fault in &mut engine.faults {
-            (fault.latency_ms, fault.fastest_ms) = (0, 0);
-        }
-        for progress in &mut engine.syncing {
-            (progress.total_bytes, progress.done_bytes) = (0, 0);
-        }
-    }
-    status
 }

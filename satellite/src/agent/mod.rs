@@ -13,6 +13,7 @@ mod main_loop;
 pub mod quarantine;
 pub mod session;
 mod state_space;
+pub mod status;
 mod status_size;
 pub mod storage;
 pub mod timeline;
@@ -166,9 +167,7 @@ pub async fn run(
         boot_id: boot_id.clone(),
         data_address: data_address(&options, server.as_ref())?,
         transports: transports::probe(options.transports.as_deref()),
-        features: stor_proto::Features::SUPPORTED
-            .without(stor_proto::Features::DELTAS)
-            .bits(),
+        features: stor_proto::Features::SUPPORTED.bits(),
         process: uuid::Uuid::new_v4().to_string(),
         // The session sets this field.
         duplicate: false,

@@ -2,7 +2,8 @@
 //! state and carries catalogue requests.
 //!
 //! Guarantees:
-//! * Every status change is sent immediately, and the full status is sent with every heartbeat.
+//! * Every status change is sent immediately, and a status message with every heartbeat. After the first, it
+//!   has only the changes, if the controller supports that.
 //! * Every request is resent on each new session until it gets a response.
 //! * The session reconnects indefinitely, because a node without controllers keeps its current state and must
 //!   reconnect when they return.
@@ -11,10 +12,11 @@
 //!   blocked on a disk.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use stor_pki::{Connector, KeyId, Role, Trust};
+use stor_proto::Features;
+use stor_proto::delta::Mismatch;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
@@ -28,6 +30,7 @@ use tonic::{Code, Streaming};
 
 use super::controller_selection::Dialer;
 use super::quarantine::Quarantine;
+use super::status::{SharedStatus, StatusSender};
 use super::timeline::{TimelineError, TimelinePin};
 use crate::catalogue_requests::{PendingRequest, Reply};
 use crate::desired::volume_row::Volume;
@@ -88,6 +91,8 @@ enum SessionError {
     NoWelcome,
     #[error("{0}")]
     Timeline(TimelineError),
+    #[error(transparent)]
+    Mismatch(#[from] Mismatch),
     #[error("the agent is shutting down")]
     AgentShutdown,
 }
@@ -105,6 +110,7 @@ impl SessionError {
             | Self::Ended
             | Self::NoWelcome
             | Self::Timeline(_)
+            | Self::Mismatch(_)
             | Self::AgentShutdown => false,
         }
     }
@@ -143,17 +149,26 @@ impl From<tonic::Status> for SessionError {
 #[derive(Debug)]
 pub struct SessionChannels {
     /// The node's current status.
-    pub status: watch::Receiver<Option<Arc<proto::Status>>>,
+    pub status: watch::Receiver<Option<SharedStatus>>,
     /// Catalogue requests to send.
     pub requests: mpsc::Receiver<PendingRequest>,
     /// Receives each desired state from the controller.
-    pub desired: mpsc::Sender<proto::Desired>,
+    pub desired: mpsc::Sender<DesiredUpdate>,
     /// Receives one-time commands, which are not part of the desired state.
     pub commands: mpsc::Sender<Command>,
     /// Receives the latest trust bundle from the controller.
     pub trust_updates: watch::Sender<Option<proto::TrustUpdate>>,
     /// The digest of the trust bundle that is stored on disk.
     pub trust_digest: watch::Receiver<String>,
+}
+
+/// A new desired state.
+#[derive(PartialEq, Debug)]
+pub enum DesiredUpdate {
+    /// The whole state.
+    Whole(proto::Desired),
+    /// The changes since the previous update.
+    Delta(proto::DesiredDelta),
 }
 
 /// A one-time command from a controller.
@@ -196,6 +211,9 @@ struct Connection {
     outgoing: mpsc::Sender<proto::FromSatellite>,
     incoming: Streaming<proto::FromController>,
     heartbeat: Duration,
+    status: StatusSender,
+    /// The revision of the last desired state on this connection.
+    revision: Option<u64>,
 }
 
 enum Event {
@@ -335,6 +353,8 @@ impl Session {
             outgoing,
             incoming,
             heartbeat: Duration::from_millis(heartbeat.into()),
+            status: StatusSender::new(Features::shared_with(welcome.features).contains(Features::DELTAS)),
+            revision: None,
         })
     }
 
@@ -387,9 +407,9 @@ impl Session {
             };
             let result = match event {
                 Event::Failed(error) => return error,
-                Event::Received(message) => self.handle_message(*message, &connection).await,
-                Event::StatusChanged => self.send_status(&connection).await,
-                Event::Heartbeat => match self.send_status(&connection).await {
+                Event::Received(message) => self.handle_message(*message, &mut connection).await,
+                Event::StatusChanged => self.send_status(&mut connection).await,
+                Event::Heartbeat => match self.send_status(&mut connection).await {
                     Ok(()) => self.resend_pending(&connection, RESEND_INTERVAL).await,
                     failed => failed,
                 },
@@ -401,32 +421,26 @@ impl Session {
         }
     }
 
-    async fn send_status(&mut self, connection: &Connection) -> Result<(), SessionError> {
-        let status = self.channels.status.borrow_and_update().clone();
-        match status {
-            Some(status) => {
-                let is_retaining = |update: &proto::TrustUpdate| update.keep;
-                let report_revoked = self
-                    .channels
-                    .trust_updates
-                    .borrow()
-                    .as_ref()
-                    .is_some_and(is_retaining);
-                let mut status = proto::Status {
-                    trust_digest: self.channels.trust_digest.borrow().clone(),
-                    revoked: if report_revoked {
-                        self.trust.trust_bundle().revoked.to_bytes()
-                    } else {
-                        Vec::new()
-                    },
-                    ..(*status).clone()
-                };
-                super::status_size::fit(&mut status);
-                send(&connection.outgoing, FromSatellite::Status(status)).await
-            }
-            // No status is available yet. The first status triggers a change notification.
-            None => Ok(()),
-        }
+    async fn send_status(&mut self, connection: &mut Connection) -> Result<(), SessionError> {
+        // The first status triggers a change notification.
+        let Some(status) = self.channels.status.borrow_and_update().clone() else {
+            return Ok(());
+        };
+        let is_retaining = |update: &proto::TrustUpdate| update.keep;
+        let revoked = if self
+            .channels
+            .trust_updates
+            .borrow()
+            .as_ref()
+            .is_some_and(is_retaining)
+        {
+            self.trust.trust_bundle().revoked.to_bytes()
+        } else {
+            Vec::new()
+        };
+        let digest = self.channels.trust_digest.borrow().clone();
+        let message = connection.status.next_message(&status, (digest, revoked));
+        send(&connection.outgoing, message).await
     }
 
     async fn send_request(
@@ -476,19 +490,21 @@ impl Session {
     async fn handle_message(
         &mut self,
         message: proto::FromController,
-        connection: &Connection,
+        connection: &mut Connection,
     ) -> Result<(), SessionError> {
         match message.kind {
             Some(FromController::Welcome(welcome)) => {
                 self.update_controllers(welcome.controllers).await;
                 Ok(())
             }
-            Some(FromController::Desired(desired)) => self
-                .channels
-                .desired
-                .send(desired)
-                .await
-                .map_err(|_| SessionError::AgentShutdown),
+            Some(FromController::Desired(desired)) => {
+                connection.revision = Some(desired.revision);
+                self.forward_desired(DesiredUpdate::Whole(desired)).await
+            }
+            Some(FromController::DesiredDelta(delta)) => {
+                connection.revision = Some(delta.check(connection.revision.ok_or(Mismatch)?)?.revision);
+                self.forward_desired(DesiredUpdate::Delta(delta)).await
+            }
             Some(FromController::Reply(response)) => self.handle_response(&response),
             Some(FromController::TrustUpdate(update)) => {
                 self.channels.trust_updates.send_replace(Some(update));
@@ -513,8 +529,13 @@ impl Session {
                 Ok(())
             }
             // An unknown message from a newer release.
-            Some(FromController::DesiredDelta(_)) | None => Ok(()),
+            None => Ok(()),
         }
+    }
+
+    async fn forward_desired(&self, update: DesiredUpdate) -> Result<(), SessionError> {
+        let sent = self.channels.desired.send(update).await;
+        sent.map_err(|_| SessionError::AgentShutdown)
     }
 
     async fn forward_command(&self, command: Command) -> Result<(), SessionError> {

@@ -18,8 +18,10 @@ use crate::pool::{Kind, PoolSpec};
 use snapshots::{DesiredSnapshotReplica, SnapshotReplicaKey, Source};
 use volume_row::{RowError, Volume};
 
+pub(crate) mod by_volume;
 mod retained;
 pub mod snapshots;
+mod stale;
 mod store;
 pub mod volume_row;
 

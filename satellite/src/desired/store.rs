@@ -13,6 +13,8 @@
 //! 64  the message: proto.Desired
 //! ```
 //!
+//! In a large file, [journal records](crate::state_journal) may follow the message. Each is a `proto.DesiredDelta`.
+//!
 //! A catalogue restored from a backup has a new timeline. Objects that it does not mention are then retained,
 //! as described in [`retained`].
 //!
@@ -22,20 +24,22 @@
 //! revision catches up, objects that it does not mention are kept, and its delete and stop requests are
 //! ignored.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
+use stor_proto::delta::DesiredState;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 
 use super::Desired;
 use super::retained;
-use crate::desired::volume_row::RowError;
-use crate::state_file::{self, ReplaceError};
+use super::stale::merge_older;
+use crate::desired::volume_row::{RowError, volume_id};
+use crate::state_file::ReplaceError;
+use crate::state_journal::{self, Journal};
 
 const MAGIC: &[u8; 8] = b"STORDSRD";
 const VERSION: u32 = 1;
@@ -91,9 +95,11 @@ pub struct Accepted {
 /// The current desired state, backed by a file.
 #[derive(Debug)]
 pub struct Store {
-    path: PathBuf,
+    journal: Journal,
     highest: u64,
-    message: Option<proto::Desired>,
+    message: Option<DesiredState>,
+    /// `message` is exactly the controller's last state, so that its next delta applies.
+    is_current: bool,
     desired: Option<Desired>,
 }
 
@@ -102,7 +108,8 @@ impl Store {
     /// desired state, and nothing is stopped or deleted until they do.
     pub fn load(path: &Path) -> Result<Self, StoreError> {
         let mut store = Self {
-            path: path.to_owned(),
+            journal: Journal::new(path, false),
+            is_current: false,
             highest: 0,
             message: None,
             desired: None,
@@ -118,7 +125,8 @@ impl Store {
             }
         };
         match decode(&bytes) {
-            Ok((highest, message, desired)) => {
+            Ok((highest, message, desired, has_records)) => {
+                store.journal = Journal::new(path, has_records);
                 store.highest = highest;
                 store.message = Some(message);
                 store.desired = Some(desired);
@@ -152,11 +160,13 @@ impl Store {
         message: proto::Desired,
         before_save: impl FnOnce(&Accepted) -> Result<(), E>,
     ) -> Result<Accepted, E> {
+        self.is_current = false;
         // Validate first, so that an invalid message changes nothing.
         let decoded = Desired::try_from(message.clone()).map_err(StoreError::from)?;
         let new_timeline = self.is_new_timeline(&message);
         let stale = !new_timeline && message.revision < self.highest;
-        let message = match &self.message {
+        let current = self.message.as_ref().map(DesiredState::to_message);
+        let message = match &current {
             Some(current) if stale => proto::Desired {
                 retained: current.retained.clone(),
                 ..merge_older(current, message)
@@ -192,19 +202,70 @@ impl Store {
         } else {
             self.highest.max(message.revision)
         };
-        if self.message.as_ref() != Some(&message) || highest != self.highest {
+        let state = DesiredState::from(message.clone());
+        if self.message.as_ref() != Some(&state) || highest != self.highest {
             before_save(&accepted)?;
-            state_file::replace(&self.path, &encode(highest, &message)).map_err(StoreError::from)?;
+            self.journal
+                .replace(&encode(highest, &message))
+                .map_err(StoreError::from)?;
         }
+        self.is_current = !stale && message.retained.is_none();
         self.highest = highest;
-        self.message = Some(message);
+        self.message = Some(state);
         self.desired = Some(desired);
         Ok(accepted)
     }
 
+    /// Applies a delta that changes only volumes, and returns them. The new state is on disk when this returns.
+    /// With `None`, nothing has changed, and the caller must pass the whole new state to [`Store::accept`].
+    pub fn accept_delta(&mut self, delta: &proto::DesiredDelta) -> Option<Vec<VolumeId>> {
+        let is_current = std::mem::take(&mut self.is_current);
+        let (message, desired) = self.message.as_mut().zip(self.desired.as_mut())?;
+        let changed = delta.check(message.node().revision).ok()?;
+        let node = proto::Desired {
+            revision: delta.base_revision,
+            replicas: Vec::new(),
+            engines: Vec::new(),
+            snapshots: Vec::new(),
+            ..changed.clone()
+        };
+        if !is_current || changed.revision < self.highest || node != *message.node() {
+            return None;
+        }
+        let decoded = Desired::try_from(changed.clone()).ok()?;
+        let volumes: Vec<_> = delta
+            .volumes
+            .iter()
+            .map(|id| volume_id(id).ok())
+            .collect::<Option<_>>()?;
+        if !self.journal.append(&delta.encode_to_vec()) {
+            let mut next = message.clone();
+            next.apply(delta).ok()?;
+            self.journal
+                .replace(&encode(changed.revision, &next.to_message()))
+                .ok()?;
+        }
+        message.apply(delta).ok()?;
+        desired.copy_volumes(&decoded, &volumes);
+        (self.highest, self.is_current) = (changed.revision, true);
+        Some(volumes)
+    }
+
+    /// Rewrites the file without journal records, which release 0.1.0 cannot read.
+    pub fn compact(&mut self) -> Result<(), StoreError> {
+        if let Some(message) = self.message.as_ref().filter(|_| self.journal.has_records()) {
+            self.journal
+                .replace(&encode(self.highest, &message.to_message()))?;
+        }
+        Ok(())
+    }
+
     /// Whether the message belongs to a different timeline than the previous one.
     fn is_new_timeline(&self, message: &proto::Desired) -> bool {
-        let before = self.message.as_ref().map_or("", |known| known.timeline.as_str());
+        let before = self
+            .message
+            .as_ref()
+            .map_or("", |known| known.node().timeline.as_str());
         !before.is_empty() && !message.timeline.is_empty() && before != message.timeline
     }
 
@@ -251,9 +312,10 @@ enum Undecodable {
     Corrupt(&'static str),
 }
 
-fn decode(bytes: &[u8]) -> Result<(u64, proto::Desired, Desired), Undecodable> {
+/// Returns the highest revision, the stored and the effective state, and whether the file has journal records.
+fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, bool), Undecodable> {
     use Undecodable::{Corrupt, Newer};
-    let (header, message) = bytes
+    let (header, rest) = bytes
         .split_at_checked(HEADER_LEN)
         .ok_or(Corrupt("the file is too short"))?;
     let (checked, sum) = header
@@ -273,16 +335,25 @@ fn decode(bytes: &[u8]) -> Result<(u64, proto::Desired, Desired), Undecodable> {
     if version > VERSION {
         return Err(Newer(version));
     }
+    let (message, tail) = field(24)
+        .and_then(|length| rest.split_at_checked(usize::try_from(length).ok()?))
+        .ok_or(Corrupt("length mismatch"))?;
     if checksum(checked, message) != sum {
         return Err(Corrupt("checksum mismatch"));
     }
-    if field(24) != Some(message.len() as u64) {
-        return Err(Corrupt("length mismatch"));
-    }
+    let content = bytes.get(..HEADER_LEN + message.len()).unwrap_or_default();
     let message = proto::Desired::decode(message).map_err(|_| Corrupt("the message cannot be decoded"))?;
-    let desired =
-        Desired::try_from(retained::merged(&message)).map_err(|_| Corrupt("the message is invalid"))?;
-    Ok((field(16).unwrap_or(0), message, desired))
+    let (mut highest, mut state) = (field(16).unwrap_or(0), DesiredState::from(message));
+    for record in state_journal::records(content, tail).ok_or(Corrupt("a journal record is damaged"))? {
+        let delta = proto::DesiredDelta::decode(record).ok();
+        delta
+            .and_then(|delta| state.apply(&delta).ok())
+            .ok_or(Corrupt("a journal record is invalid"))?;
+        highest = highest.max(state.node().revision);
+    }
+    let desired = Desired::try_from(retained::merged(&state.to_message()));
+    let desired = desired.map_err(|_| Corrupt("the message is invalid"))?;
+    Ok((highest, state, desired, !tail.is_empty()))
 }
 
 fn quarantine(path: &Path) -> Result<PathBuf, StoreError> {
@@ -294,76 +365,4 @@ fn quarantine(path: &Path) -> Result<PathBuf, StoreError> {
         source,
     })?;
     Ok(target)
-}
-
-/// Merges the message of a stale catalogue with `current` so that nothing is removed or stopped.
-fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desired {
-    let mut merged = older;
-    let pools: BTreeSet<_> = merged.pools.iter().map(|pool| pool.name.clone()).collect();
-    merged.pools.extend(
-        current
-            .pools
-            .iter()
-            .filter(|pool| !pools.contains(&pool.name))
-            .cloned(),
-    );
-
-    let key = |replica: &proto::Replica| (replica.volume_id.clone(), replica.replica);
-    merged.replicas.retain(|replica| !replica.delete);
-    merged.snapshots.retain(|copy| !copy.delete);
-    let replicas: BTreeSet<_> = merged.replicas.iter().map(key).collect();
-    merged.replicas.extend(
-        current
-            .replicas
-            .iter()
-            .filter(|replica| !replicas.contains(&key(replica)))
-            // Do not re-create a replica that was marked for deletion, and do not delete one that is not
-            // mentioned.
-            .map(|replica| proto::Replica {
-                delete: false,
-                create: replica.create && !replica.delete,
-                awaits_data: replica.awaits_data && !replica.delete,
-                ..replica.clone()
-            }),
-    );
-
-    // Keep keys that the stale catalogue does not know: one may have signed a running engine's attach token.
-    // A retired key stays retired.
-    let known = |key: &proto::SigningKey| current.keys.iter().find(|known| known.public == key.public);
-    for key in &mut merged.keys {
-        key.retired |= known(key).is_some_and(|known| known.retired);
-    }
-    let keys: BTreeSet<_> = merged.keys.iter().map(|key| key.public.clone()).collect();
-    let preserved = current.keys.iter().filter(|key| !keys.contains(&key.public));
-    merged.keys.splice(0..0, preserved.cloned());
-
-    let rank = |engine: &proto::Engine| {
-        let volume = engine.volume.as_ref();
-        volume.map(|volume| (volume.volume_id.clone(), volume.epoch, volume.revision))
-    };
-    let running: BTreeMap<_, _> = current
-        .engines
-        .iter()
-        .filter_map(|engine| rank(engine).map(|(volume, epoch, revision)| (volume, (epoch, revision))))
-        .collect();
-    merged.engines.retain(|engine| {
-        rank(engine).is_some_and(|(volume, epoch, revision)| {
-            let newer = running
-                .get(&volume)
-                .is_none_or(|known| (epoch, revision) >= *known);
-            newer && !engine.stop
-        })
-    });
-    let engines: BTreeSet<_> = merged
-        .engines
-        .iter()
-        .filter_map(rank)
-        .map(|(volume, ..)| volume)
-        .collect();
-    let preserved = current
-        .engines
-        .iter()
-        .filter(|engine| rank(engine).is_some_and(|(volume, ..)| !engines.contains(&volume)));
-    merged.engines.extend(preserved.cloned());
-    merged
 }

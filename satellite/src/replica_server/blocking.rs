@@ -115,7 +115,7 @@ impl Loop<'_> {
             }
             TaskResult::Snapshot(snapshot, result) => {
                 let operations = served.snapshot_finished();
-                self.mark_changed();
+                self.mark_changed(key);
                 let result = result.and_then(|taken| match taken {
                     SnapshotOutcome::Complete => Ok(SnapshotProgress::Complete),
                     SnapshotOutcome::Started(new) => self.begin_cow(key, snapshot, new),
@@ -129,7 +129,7 @@ impl Loop<'_> {
             TaskResult::Truncated => {
                 served.pending -= 1;
                 served.cow.truncate_finished();
-                self.changed = true;
+                self.changed.insert(key);
             }
             TaskResult::CloneCreated(outcome) => {
                 // A failed attempt may have left a file behind.
@@ -157,7 +157,7 @@ impl Loop<'_> {
                     .err()
                     .map(ToString::to_string)
                     .unwrap_or_default();
-                self.changed = true;
+                self.changed.insert(key);
                 match outcome {
                     Ok(()) => self.step(key, Event::Grown { size }),
                     // Retried with the next desired state, or after the next pool scan.
@@ -233,7 +233,7 @@ impl Loop<'_> {
             self.abort_cow(key, "the snapshot is being retried", Some(snapshot));
         }
         let reserved = self.reserved_in_pool(key);
-        self.mark_changed();
+        self.mark_changed(key);
         self.spawn_task(
             key,
             move || {

@@ -112,7 +112,12 @@ pub(super) struct Loop<'a> {
     pub(super) backoff: Backoff,
     /// The number of connections that are bound to a replica.
     pub(super) sessions: usize,
-    pub(super) changed: bool,
+    /// The replicas whose report must be published again.
+    pub(super) changed: BTreeSet<Key>,
+    /// The wanted replicas that may have no slot.
+    pub(super) unopened: BTreeSet<Key>,
+    /// The replicas that had a copy-on-write snapshot when their report was last published.
+    pub(super) with_cow: BTreeSet<Key>,
 }
 
 impl<'a> Loop<'a> {
@@ -145,7 +150,9 @@ impl<'a> Loop<'a> {
             last_errors: HashMap::new(),
             backoff: Backoff::default(),
             sessions: 0,
-            changed: false,
+            changed: BTreeSet::new(),
+            unopened: BTreeSet::new(),
+            with_cow: BTreeSet::new(),
         }
     }
 }
@@ -316,7 +323,7 @@ impl Loop<'_> {
         };
         if conn.key.replace(key).is_none() {
             self.sessions += 1;
-            self.changed = true;
+            self.changed.insert(key);
         }
         served.conns.insert(id);
         let node = granted.claims.node.as_str();
@@ -351,7 +358,7 @@ impl Loop<'_> {
             &mut tokens,
             &mut effects,
         );
-        self.changed |= before != change_key(served);
+        self.changed.extend((before != change_key(served)).then_some(key));
         let deadline = served.core().deadline();
         if deadline.is_some() && deadline != served.due {
             served.due = deadline;
@@ -380,8 +387,8 @@ impl Loop<'_> {
     }
 
     /// Marks the replica report as changed.
-    pub(super) fn mark_changed(&mut self) {
-        self.changed = true;
+    pub(super) fn mark_changed(&mut self, key: Key) {
+        self.changed.insert(key);
     }
 
     pub(super) fn drop_conn(&mut self, id: ConnId, reason: &str) {
@@ -390,7 +397,7 @@ impl Loop<'_> {
         };
         if let Some(key) = conn.key {
             self.sessions = self.sessions.saturating_sub(1);
-            self.changed = true;
+            self.changed.insert(key);
             if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
                 served.conns.remove(&id);
                 served.waiting_opens.retain(|(conn, ..)| *conn != id);
@@ -415,8 +422,7 @@ impl Loop<'_> {
                     self.step(key, Event::Tick);
                 }
                 Some(Slot::Failed { retry_at: again, .. }) if *again <= now => {
-                    self.slots.remove(&key);
-                    self.opens_due = true;
+                    self.open_again(key);
                 }
                 _ => {}
             }

@@ -77,60 +77,64 @@ impl Loop<'_> {
         }
         if let Some((generation, wanted)) = inbox.wanted {
             self.generation = generation;
-            self.apply_desired_state(wanted);
+            for (key, spec) in wanted {
+                self.apply_desired_state(key, spec);
+            }
         }
     }
 
-    /// Applies the desired state that the agent has set.
-    fn apply_desired_state(&mut self, wanted: Vec<ReplicaSpec>) {
-        self.opens_due = true;
-        let wanted = wanted.into_iter().map(|spec| ((spec.volume, spec.replica), spec));
-        let before = std::mem::replace(&mut self.wanted, wanted.collect());
-        self.last_errors.retain(|key, _| self.wanted.contains_key(key));
-        self.backoff.retain(|key| self.wanted.contains_key(key));
-        let removed: Vec<Key> = self
-            .slots
-            .keys()
-            .filter(|key| !self.wanted.contains_key(key))
-            .copied()
-            .collect();
-        for key in removed {
-            match self.slots.get_mut(&key) {
-                Some(Slot::Served(_)) => {
-                    self.stop_serving(key, "the replica is being closed");
-                    // Complete its snapshots before closing, because they may be the only remaining snapshot
-                    // replicas.
-                    self.advance_cow(key);
-                    self.close_when_idle(key);
-                }
-                Some(Slot::Failed { .. }) => {
-                    self.slots.remove(&key);
-                }
-                Some(Slot::Opening(_)) | None => {}
-            }
-        }
-        let mut wanted_again = Vec::new();
-        for (key, slot) in &mut self.slots {
-            if let (Slot::Served(served), Some(spec)) = (slot, self.wanted.get(key)) {
+    /// Applies the desired state that the agent has set for a replica.
+    fn apply_desired_state(&mut self, key: Key, spec: Option<ReplicaSpec>) {
+        self.mark_changed(key);
+        let Some(spec) = spec else {
+            return self.remove_replica(key);
+        };
+        let is_same = self.wanted.get(&key) == Some(&spec);
+        let mut is_closing = false;
+        match self.slots.get_mut(&key) {
+            Some(Slot::Served(served)) => {
                 served.spec.snapshots.clone_from(&spec.snapshots);
-                wanted_again.extend(served.closing.then_some(*key));
+                is_closing = served.closing;
             }
+            // Retry a failed replica immediately only if its spec changed, for example if it must now be created.
+            // The spec is resent after every scan and each retry triggers a scan, so always retrying would loop.
+            Some(Slot::Failed { .. }) if is_same => {}
+            Some(Slot::Failed { .. }) | None => self.open_again(key),
+            Some(Slot::Opening(_)) => {}
         }
-        for key in wanted_again {
+        self.wanted.insert(key, spec);
+        if is_closing {
             // The replica must be reopened, and its volume must not wait for a snapshot.
             self.abort_cow(key, "the replica is being reopened", None);
             self.close_when_idle(key);
         }
-        for key in self.wanted.keys().copied().collect::<Vec<_>>() {
-            self.grow_if_wanted(key);
+        self.grow_if_wanted(key);
+    }
+
+    fn remove_replica(&mut self, key: Key) {
+        self.wanted.remove(&key);
+        self.last_errors.remove(&key);
+        self.backoff.retain(|other| *other != key);
+        match self.slots.get_mut(&key) {
+            Some(Slot::Served(_)) => {
+                self.stop_serving(key, "the replica is being closed");
+                // Complete its snapshots before closing, because they may be the only remaining snapshot
+                // replicas.
+                self.advance_cow(key);
+                self.close_when_idle(key);
+            }
+            Some(Slot::Failed { .. }) => {
+                self.slots.remove(&key);
+            }
+            Some(Slot::Opening(_)) | None => {}
         }
-        // Retry a failed replica immediately only if its spec changed, for example if it must now be created.
-        // The desired state is resent after every scan and each retry triggers a scan, so retrying all of
-        // them would loop.
-        let same = |key: &Key| before.get(key) == self.wanted.get(key);
-        self.slots
-            .retain(|key, slot| !matches!(slot, Slot::Failed { .. }) || same(key));
-        self.changed = true;
+    }
+
+    /// Empties a replica's slot, so that it is opened if it is still wanted.
+    pub(super) fn open_again(&mut self, key: Key) {
+        self.slots.remove(&key);
+        self.unopened.insert(key);
+        self.opens_due = true;
     }
 
     /// Stops accepting requests for a replica and closes its connections.
@@ -148,8 +152,8 @@ impl Loop<'_> {
         let closable = matches!(self.slots.get(&key), Some(Slot::Served(served)) if can_close(served));
         if closable && let Some(Slot::Served(served)) = self.slots.remove(&key) {
             served.close(&mut self.reactor);
-            self.opens_due = true;
-            self.changed = true;
+            self.open_again(key);
+            self.changed.insert(key);
             // The replica may still be in the desired state. Wake the loop, so that the next iteration
             // reopens it without waiting for an event.
             self.due.insert((now(), key));
@@ -161,10 +165,12 @@ impl Loop<'_> {
         if !std::mem::take(&mut self.opens_due) {
             return;
         }
+        self.unopened
+            .retain(|key| self.wanted.contains_key(key) && !self.slots.contains_key(key));
         let missing = self
-            .wanted
+            .unopened
             .iter()
-            .filter(|(key, _)| !self.slots.contains_key(key));
+            .filter_map(|key| self.wanted.get_key_value(key));
         let permitted = |(_, spec)| Some((OpenPermit::acquire(self.shared, spec)?, spec.clone()));
         for (permit, spec) in missing.filter_map(permitted).collect::<Vec<_>>() {
             let key = (spec.volume, spec.replica);
@@ -192,13 +198,13 @@ impl Loop<'_> {
                     );
                 }
             }
-            self.changed = true;
+            self.changed.insert(key);
         }
     }
 
     pub(super) fn process_open_results(&mut self) {
         while let Ok((key, result)) = self.open_results.1.try_recv() {
-            self.changed = true;
+            self.changed.insert(key);
             self.slots.remove(&key);
             let Some(spec) = self.wanted.get(&key).cloned() else {
                 continue;
@@ -228,6 +234,6 @@ impl Loop<'_> {
         let retry_at = now() + delay;
         self.due.insert((retry_at, key));
         self.slots.insert(key, Slot::Failed { state, retry_at });
-        self.changed = true;
+        self.changed.insert(key);
     }
 }

@@ -144,11 +144,6 @@ impl ReplicaReport {
             ..self.clone()
         }
     }
-
-    /// Whether both reports are for the same replica and show the same state.
-    pub fn has_same_state(&self, other: &Self) -> bool {
-        (self.volume, self.replica, &self.state) == (other.volume, other.replica, &other.state)
-    }
 }
 
 /// The reported fields of a replica's superblock, other than the view.
@@ -287,7 +282,21 @@ impl Server {
     /// Sets the replicas to serve. New replicas are opened, and created if their spec requests it. Replicas
     /// that are not in `specs` are closed. Returns immediately; [`Server::report`] shows the progress.
     pub fn set(&self, specs: Vec<ReplicaSpec>) {
-        threads::distribute_replicas(&self.shared, specs);
+        let mut closed: BTreeSet<_> = lock(&self.shared.placement).replicas().collect();
+        let wanted = specs
+            .into_iter()
+            .map(|spec| ((spec.volume, spec.replica), Some(spec)));
+        let mut changes: Vec<_> = wanted.collect();
+        for (key, _) in &changes {
+            closed.remove(key);
+        }
+        changes.extend(closed.into_iter().map(|key| (key, None)));
+        self.update(changes);
+    }
+
+    /// Like [`Server::set`], but changes only the given replicas. One without a spec is closed.
+    pub fn update(&self, changes: Vec<((VolumeId, ReplicaId), Option<ReplicaSpec>)>) {
+        threads::distribute_replicas(&self.shared, changes);
     }
 
     /// Sets the snapshot replicas that other satellites may read.
@@ -313,15 +322,40 @@ impl Server {
         let mut reports = Vec::new();
         for thread in self.shared.threads() {
             let published = lock(&thread.published);
-            reports.extend(published.report.iter().map(|report| {
-                let restored = published.restoring.get(&(report.volume, report.replica));
-                ReplicaReport {
-                    restore_progress: restored.and_then(|restored| restored.progress()),
-                    ..report.clone()
-                }
-            }));
+            reports.extend(
+                published
+                    .report
+                    .keys()
+                    .filter_map(|key| published.report_of(*key)),
+            );
         }
         reports
+    }
+
+    /// The entries of [`Server::report`] that may have changed since the last call. A closed replica has `None`.
+    pub fn take_changed_reports(&self) -> BTreeMap<(VolumeId, ReplicaId), Option<ReplicaReport>> {
+        let mut reports = BTreeMap::new();
+        for thread in self.shared.threads() {
+            let mut published = lock(&thread.published);
+            let unread = std::mem::take(&mut published.unread);
+            for key in unread.iter().chain(published.restoring.keys()) {
+                // One thread may have closed the replica before another opened it.
+                let report: &mut Option<_> = reports.entry(*key).or_default();
+                *report = published.report_of(*key).or(report.take());
+            }
+        }
+        reports
+    }
+
+    /// Whether a snapshot replica is among the [`ReplicaReport::snapshots`] right now.
+    pub fn may_write_snapshot(&self, (volume, snapshot, replica): SnapshotReplicaKey) -> bool {
+        self.shared.threads().any(|thread| {
+            let published = lock(&thread.published);
+            published
+                .report
+                .get(&(volume, replica))
+                .is_some_and(|report| report.snapshots.contains(&snapshot))
+        })
     }
 
     /// The number of engine connections that are currently bound to a replica.

@@ -4,12 +4,13 @@
 //! can get another thread only after the first has closed them, so two threads never have the same files open.
 //! Volumes are not rebalanced, because a move would interrupt their I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroUsize;
 
-use stor_replication::ids::VolumeId;
+use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::MAX_DATA_THREADS;
+use super::event_loop::Key;
 
 /// Upper limit for the default number of data threads. Eight threads exceed a network of 25 Gbit/s.
 const MAX_DEFAULT_THREADS: usize = 8;
@@ -28,13 +29,16 @@ pub(super) struct Placement {
     /// The number of calls of [`Placement::update`].
     generation: u64,
     volumes: HashMap<VolumeId, Assignment>,
+    /// The volumes without a wanted replica, each with the generation since which it has none.
+    removed: HashMap<VolumeId, u64>,
+    /// The number of wanted replicas on each thread.
+    loads: Vec<usize>,
 }
 
 #[derive(Debug)]
 struct Assignment {
     thread: usize,
-    /// The generation since which no replica of the volume is wanted.
-    removed_in: Option<u64>,
+    replicas: BTreeSet<ReplicaId>,
 }
 
 impl Default for Placement {
@@ -44,6 +48,8 @@ impl Default for Placement {
             limit: default_threads(cores),
             generation: 0,
             volumes: HashMap::new(),
+            removed: HashMap::new(),
+            loads: Vec::new(),
         }
     }
 }
@@ -63,29 +69,41 @@ impl Placement {
 
     /// Forgets the removed volumes for which `is_released(thread, volume, generation of the removal)`.
     pub(super) fn release(&mut self, is_released: impl Fn(usize, VolumeId, u64) -> bool) {
-        self.volumes.retain(|volume, assignment| {
-            let released = |generation| is_released(assignment.thread, *volume, generation);
-            !assignment.removed_in.is_some_and(released)
+        self.removed.retain(|volume, generation| {
+            let thread = self.volumes.get(volume).map(|assignment| assignment.thread);
+            let released = thread.is_none_or(|thread| is_released(thread, *volume, *generation));
+            if released {
+                self.volumes.remove(volume);
+            }
+            !released
         });
     }
 
-    /// Assigns a thread to each volume in `wanted`, which has one entry per replica. `running` threads exist,
-    /// and `start` tries to start another. Returns the new generation.
+    /// The wanted replicas.
+    pub(super) fn replicas(&self) -> impl Iterator<Item = Key> {
+        self.volumes
+            .iter()
+            .flat_map(|(volume, assignment)| assignment.replicas.iter().map(|replica| (*volume, *replica)))
+    }
+
+    /// Records for each replica in `changes` whether it is wanted, and assigns a thread to each new volume.
+    /// `running` threads exist, and `start` tries to start another. Returns the new generation.
     pub(super) fn update(
         &mut self,
-        wanted: impl Iterator<Item = VolumeId>,
+        changes: impl Iterator<Item = (Key, bool)>,
         running: usize,
         mut start: impl FnMut() -> bool,
     ) -> u64 {
         self.generation += 1;
-        for assignment in self.volumes.values_mut() {
-            assignment.removed_in.get_or_insert(self.generation);
-        }
-        let mut loads = vec![0_usize; running];
+        let loads = &mut self.loads;
+        loads.resize(running, 0);
         // Count the replicas that have a thread before placing any other.
-        let (placed, new): (Vec<_>, Vec<_>) = wanted.partition(|volume| self.volumes.contains_key(volume));
+        let (placed, new): (Vec<_>, Vec<_>) = changes.partition(|(key, _)| self.volumes.contains_key(&key.0));
         let mut limit = self.limit;
-        for volume in placed.into_iter().chain(new) {
+        for ((volume, replica), is_wanted) in placed
+            .into_iter()
+            .chain(new.into_iter().filter(|change| change.1))
+        {
             let assignment = self.volumes.entry(volume).or_insert_with(|| {
                 if loads.len() < limit && !loads.contains(&0) {
                     if start() {
@@ -97,12 +115,18 @@ impl Placement {
                 let least = loads.iter().enumerate().min_by_key(|(_, load)| **load);
                 Assignment {
                     thread: least.map_or(0, |(thread, _)| thread),
-                    removed_in: None,
+                    replicas: BTreeSet::new(),
                 }
             });
-            assignment.removed_in = None;
+            let before = assignment.replicas.len();
+            if is_wanted {
+                assignment.replicas.insert(replica);
+                self.removed.remove(&volume);
+            } else if assignment.replicas.remove(&replica) && assignment.replicas.is_empty() {
+                self.removed.insert(volume, self.generation);
+            }
             if let Some(load) = loads.get_mut(assignment.thread) {
-                *load += 1;
+                *load = *load + assignment.replicas.len() - before;
             }
         }
         self.generation
@@ -123,7 +147,9 @@ mod tests {
         volumes: &[u128],
     ) -> Vec<usize> {
         let volumes = volumes.iter().map(|number| VolumeId(Uuid::from_u128(*number)));
-        placement.update(volumes.clone(), *running, || {
+        let before: Vec<_> = placement.replicas().map(|key| (key, false)).collect();
+        let wanted = volumes.clone().zip((0..).map(ReplicaId)).map(|key| (key, true));
+        placement.update(before.into_iter().chain(wanted), *running, || {
             let started = *running < available;
             *running += usize::from(started);
             started

@@ -7,32 +7,44 @@ use stor_replication::ids::{Epoch, Milestone, View};
 
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
-use super::shared::{Published, lock};
+use super::shared::lock;
 use super::{ReplicaReport, ReplicaState, SuperblockInfo};
 
 impl Loop<'_> {
-    /// Publishes the report if anything has changed.
+    /// Publishes the state of the replicas that have changed.
     pub(super) fn publish(&mut self) {
-        if !std::mem::take(&mut self.changed) {
+        let changed = std::mem::take(&mut self.changed);
+        if changed.is_empty() {
             return;
         }
-        let report = self
-            .slots
-            .iter()
-            .map(|(key, slot)| report(*key, slot, self.last_errors.get(key)))
-            .collect();
-        let restoring = self.slots.iter().filter_map(|(key, slot)| match slot {
-            Slot::Opening(restored) => Some((*key, Arc::clone(restored))),
-            Slot::Served(_) | Slot::Failed { .. } => None,
-        });
-        let published = Published {
-            generation: self.generation,
-            report,
-            restoring: restoring.collect(),
-            sessions: self.sessions,
-            cow_space: self.cow_space(),
-        };
-        *lock(&self.mailbox.published) = published;
+        for key in &changed {
+            let has_cow = |served: &Served| {
+                !served.cow.is_idle() || served.cow.reserved() > 0 || served.cow.can_reclaim_space()
+            };
+            if matches!(self.slots.get(key), Some(Slot::Served(served)) if has_cow(served)) {
+                self.with_cow.insert(*key);
+            } else {
+                self.with_cow.remove(key);
+            }
+        }
+        let cow_space = self.cow_space();
+        let mut published = lock(&self.mailbox.published);
+        (published.generation, published.sessions, published.cow_space) =
+            (self.generation, self.sessions, cow_space);
+        for key in changed {
+            let slot = self.slots.get(&key);
+            match slot {
+                Some(Slot::Opening(restored)) => published.restoring.insert(key, Arc::clone(restored)),
+                Some(Slot::Served(_) | Slot::Failed { .. }) | None => published.restoring.remove(&key),
+            };
+            match slot {
+                Some(slot) => published
+                    .report
+                    .insert(key, report(key, slot, self.last_errors.get(&key))),
+                None => published.report.remove(&key),
+            };
+            published.unread.insert(key);
+        }
     }
 
     /// Records why a replica cannot be served, until it is served again. Returns `true` if the reason has

@@ -20,6 +20,7 @@ use super::placement::Placement;
 use super::resync_slots::ResyncSlots;
 use super::{MAX_DATA_THREADS, ReplicaReport, ReplicaSpec};
 use crate::channel::Detached;
+use crate::desired::by_volume::replica_keys;
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::pool::backing::ReplicaStore;
 use crate::snapshot::create::RestoreProgress;
@@ -68,8 +69,8 @@ pub(super) struct Handover {
 /// kind, so the inbox of a stalled thread does not grow.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// The replicas to serve, with the generation of the [`Placement`].
-    pub(super) wanted: Option<(u64, Vec<ReplicaSpec>)>,
+    /// The replicas to serve or, without a spec, to close, with the generation of the [`Placement`].
+    pub(super) wanted: Option<(u64, BTreeMap<Key, Option<ReplicaSpec>>)>,
     /// The snapshot replicas to abort.
     pub(super) unwanted: BTreeSet<SnapshotReplicaKey>,
     /// The pools in which a write on another thread ran out of space.
@@ -80,19 +81,39 @@ pub(super) struct Inbox {
     pub(super) open_finished: bool,
 }
 
+impl Inbox {
+    pub(super) fn change_wanted(&mut self, generation: u64, changes: Vec<(Key, Option<ReplicaSpec>)>) {
+        let wanted = self.wanted.get_or_insert_default();
+        wanted.0 = generation;
+        wanted.1.extend(changes);
+    }
+}
+
 /// The state of a data thread at the end of the last loop iteration that changed it.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     /// The generation of the last applied [`Inbox::wanted`].
     pub(super) generation: u64,
     /// The state of each replica.
-    pub(super) report: Vec<ReplicaReport>,
+    pub(super) report: BTreeMap<Key, ReplicaReport>,
+    /// The replicas whose state has changed since the agent last took the changes.
+    pub(super) unread: BTreeSet<Key>,
     /// Restore progress of the replicas that are being created.
     pub(super) restoring: HashMap<Key, Arc<RestoreProgress>>,
     /// The number of engine connections that are bound to a replica.
     pub(super) sessions: usize,
     /// The pools in which copy-on-write snapshots hold space.
     pub(super) cow_space: HashMap<PathBuf, CowSpace>,
+}
+
+impl Published {
+    /// The state of a replica, with the current progress of its restore.
+    pub(super) fn report_of(&self, key: Key) -> Option<ReplicaReport> {
+        Some(ReplicaReport {
+            restore_progress: self.restoring.get(&key).and_then(|restored| restored.progress()),
+            ..self.report.get(&key)?.clone()
+        })
+    }
 }
 
 /// The space of the copy-on-write snapshots in a pool.
@@ -123,7 +144,7 @@ impl Mailbox {
     /// Whether the thread has applied `generation`, and has no replica of `volume` open or opening.
     pub(super) fn has_released(&self, volume: VolumeId, generation: u64) -> bool {
         let published = lock(&self.published);
-        published.generation >= generation && published.report.iter().all(|replica| replica.volume != volume)
+        published.generation >= generation && published.report.range(replica_keys(volume)).next().is_none()
     }
 }
 
@@ -176,7 +197,10 @@ impl Shared {
             return Epoch::default();
         };
         let published = lock(&thread.published);
-        let here = published.report.iter().filter(|replica| replica.volume == volume);
+        let here = published
+            .report
+            .range(replica_keys(volume))
+            .map(|(_, replica)| replica);
         let fences = here.filter_map(|replica| Some(replica.superblock.as_ref()?.fence));
         fences.max().unwrap_or_default()
     }

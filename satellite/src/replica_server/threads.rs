@@ -12,7 +12,7 @@ use std::sync::mpsc::sync_channel;
 use stor_device::{BackendChoice, Reactor, ReactorError, Waker};
 use stor_replication::ids::VolumeId;
 
-use super::event_loop::Loop;
+use super::event_loop::{Key, Loop};
 use super::listener::Listener;
 use super::placement::Placement;
 use super::shared::{Shared, lock};
@@ -70,8 +70,8 @@ fn spawn<T: Send + 'static>(
     Ok(receiver.recv().map_err(exited)??)
 }
 
-/// Places new volumes, and gives each data thread the complete list of its replicas.
-pub(super) fn distribute_replicas(shared: &Arc<Shared>, specs: Vec<ReplicaSpec>) {
+/// Places new volumes, and gives each data thread the changes to its replicas.
+pub(super) fn distribute_replicas(shared: &Arc<Shared>, changes: Vec<(Key, Option<ReplicaSpec>)>) {
     let mut placement = lock(&shared.placement);
     placement.release(|index, volume, generation| {
         let thread = shared.threads().nth(index);
@@ -84,11 +84,15 @@ pub(super) fn distribute_replicas(shared: &Arc<Shared>, specs: Vec<ReplicaSpec>)
         }
         started.is_ok()
     };
-    let volumes = specs.iter().map(|spec| spec.volume);
-    let generation = placement.update(volumes, shared.threads().count(), start);
-    let lists = by_thread(shared, &placement, specs, |spec| spec.volume);
-    for (thread, specs) in shared.threads().zip(lists) {
-        thread.post(|inbox| inbox.wanted = Some((generation, specs)));
+    let wanted = changes.iter().map(|(key, spec)| (*key, spec.is_some()));
+    let generation = placement.update(wanted, shared.threads().count(), start);
+    let lists = by_thread(shared, &placement, changes, |(key, _)| key.0);
+    for (thread, changes) in shared
+        .threads()
+        .zip(lists)
+        .filter(|(_, changes)| !changes.is_empty())
+    {
+        thread.post(|inbox| inbox.change_wanted(generation, changes));
     }
 }
 

@@ -75,7 +75,14 @@ impl FilePoolSnapshots {
         pool: &Path,
         work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
     ) -> BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>> {
-        self.measured.retain(|key, _| work.contains_key(key));
+        // A pass need not cover every snapshot replica.
+        self.measured.retain(|_, (at, _)| at.elapsed() < MEASURE_INTERVAL);
+        for (key, _) in work
+            .iter()
+            .filter(|(_, work)| work.action == SnapshotAction::Delete)
+        {
+            self.measured.remove(key);
+        }
         work.iter()
             .map(|(key, work)| {
                 let result = match work.action {

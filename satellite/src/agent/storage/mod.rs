@@ -4,7 +4,9 @@
 //! own pool. A job checks the pool, creates replica directories and removes replicas. This module tells the
 //! replica server what to serve; the server creates and opens the files.
 
+mod activity;
 mod chunks;
+mod jobs;
 mod pool_replacement;
 mod pool_state;
 pub mod pool_worker;
@@ -13,6 +15,7 @@ mod serving;
 mod snapshot_diff;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ReplicaId, VolumeId};
@@ -21,19 +24,18 @@ use tokio::time::Instant;
 
 use super::inventory::{Inventory, InventoryChange, InventoryError, PoolRecord};
 use crate::backup::BackupJobs;
-use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::desired::{Desired, DesiredReplica, ReplicaAction};
 use crate::import::Imports;
+use crate::pool::PoolSpec;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::lvm::command::Lvm;
 use crate::pool::orphans::Expected;
-use crate::pool::{OpenContext, PoolSpec};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, Server};
 use crate::snapshot::changes::cache::ChangeMapCache;
-use crate::snapshot::file_pool::SnapshotTask;
 use crate::snapshot::rebuild::SnapshotRebuilder;
+use activity::Activity;
 use pool_state::Slot;
-use pool_worker::{PoolReport, PoolWorker, ReleaseError, Search, Task, Work};
+use pool_worker::{PoolReport, PoolWorker, ReleaseError, Search};
 
 type Key = (VolumeId, ReplicaId);
 
@@ -45,6 +47,8 @@ pub struct JobResult {
     slot: uuid::Uuid,
     /// The revision of the pool's spec when the job started.
     revision: u64,
+    /// The volumes that the job covers, and the [`Activity::clock`] at its start.
+    scope: (BTreeSet<VolumeId>, u64),
     worker: PoolWorker,
     outcome: Outcome,
 }
@@ -66,7 +70,16 @@ pub struct Storage {
     pools: BTreeMap<String, Slot>,
     /// The prepared replicas, with the specs that are passed to the replica server.
     specs: BTreeMap<Key, ReplicaSpec>,
-    reports: Vec<ReplicaReport>,
+    /// The replicas whose spec, or its absence, the server has not been given yet.
+    unsent: BTreeSet<Key>,
+    /// The snapshot replicas that other nodes may read have possibly changed.
+    readable_changed: bool,
+    reports: BTreeMap<Key, ReplicaReport>,
+    /// Changed reports that wait for the inventory to be written.
+    unrecorded: BTreeMap<Key, Option<ReplicaReport>>,
+    activity: Activity,
+    /// The keys of all desired replicas and snapshot replicas.
+    expected: Arc<Expected>,
     deleted: BTreeSet<Key>,
     /// Replicas that the server still has open on abandoned storage.
     abandoned: BTreeSet<Key>,
@@ -98,7 +111,12 @@ impl Storage {
             desired: Desired::default(),
             pools: BTreeMap::new(),
             specs: BTreeMap::new(),
-            reports: Vec::new(),
+            unsent: BTreeSet::new(),
+            readable_changed: false,
+            reports: BTreeMap::new(),
+            unrecorded: BTreeMap::new(),
+            activity: Activity::default(),
+            expected: Arc::default(),
             deleted: BTreeSet::new(),
             abandoned: BTreeSet::new(),
             rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
@@ -116,14 +134,18 @@ impl Storage {
         if desired.recovering != self.desired.recovering || desired.timeline != self.desired.timeline {
             self.pools.values_mut().for_each(|slot| slot.search = None);
         }
-        self.desired = desired.clone();
+        let before = std::mem::replace(&mut self.desired, desired.clone());
+        let all = [&before, desired]
+            .into_iter()
+            .flat_map(|one| one.stored_volumes(VolumeId::default()));
+        for volume in all.collect::<BTreeSet<_>>() {
+            self.desired_changed(volume);
+        }
         if let Some(server) = &self.server {
             server.trust(desired.keys.clone());
             server.peers().set_plain(desired.plain);
         }
-        self.deleted.retain(|key| desired.replicas.contains_key(key));
         // The specs that these calls change are passed to the replica server by `serve` below.
-        self.update_allowed_snapshots();
         self.prune_specs();
         self.abandon_replaced();
         let mut superseded = BTreeSet::new();
@@ -160,6 +182,23 @@ impl Storage {
         self.start_all();
     }
 
+    /// Like [`Storage::set`], for a desired state that differs from the previous one only in `volumes`.
+    pub fn set_volumes(&mut self, desired: &Desired, volumes: &[VolumeId]) {
+        self.desired.copy_volumes(desired, volumes);
+        for volume in volumes {
+            self.desired_changed(*volume);
+        }
+        self.prune_specs();
+        self.serve();
+        self.advance_transfers();
+        self.start_all();
+    }
+
+    /// See [`Inventory::compact`].
+    pub fn compact_inventory(&mut self) -> Result<(), InventoryError> {
+        self.inventory.compact()
+    }
+
     /// Resumes the removal of recorded pools that are no longer desired: their removal was interrupted by a
     /// restart, or they were deleted while this node was offline. Skipped while the catalogue is in recovery,
     /// because its pool list may be incomplete.
@@ -189,8 +228,17 @@ impl Storage {
     /// Advances the snapshot rebuilds, the imports and the backup jobs. Returns whether the status has changed.
     fn advance_transfers(&mut self) -> bool {
         let stores = self.stores();
-        let rebuilds_changed = self.rebuilds.reconcile(&self.desired, &stores);
-        let imports_changed = self.imports.reconcile(&self.desired.replicas, &stores);
+        // The rebuilder searches all snapshot replicas, which is needless if none is to be rebuilt.
+        let rebuilds_changed = if self.active_snapshots().any(|(_, copy)| copy.rebuild.is_some()) {
+            self.rebuilds.reconcile(&self.desired, &stores)
+        } else {
+            self.rebuilds.reconcile(&Desired::default(), &stores)
+        };
+        let imported = self
+            .active_replicas()
+            .filter(|(_, replica)| replica.import.is_some());
+        let imported = imported.map(|(key, replica)| (*key, replica.clone())).collect();
+        let imports_changed = self.imports.reconcile(&imported, &stores);
         let changed = self.backups.reconcile(&self.desired, &stores) || rebuilds_changed || imports_changed;
         if changed {
             // Run the pool jobs to detect the rebuilt snapshot replicas and to complete the downloaded replicas.
@@ -224,86 +272,6 @@ impl Storage {
         }
     }
 
-    /// Starts a job for the pool. If one is already running, schedules another to follow it.
-    fn start(&mut self, name: &str) {
-        let task = Task {
-            work: self.work(name),
-            snapshot_replicas: self.snapshot_work(name),
-            wanted: self.wanted(),
-            remove: Vec::new(),
-            test_disk: self.has_failed_replica(name),
-        };
-        let opener = OpenContext {
-            node: self.node.clone(),
-            cluster: self.desired.cluster.clone(),
-            known_id: None,
-            cache: None,
-            pools: self.desired.pools.keys().cloned().collect(),
-        };
-        let Some(slot) = self.pools.get_mut(name) else {
-            return;
-        };
-        let Some(mut worker) = slot.worker.take() else {
-            slot.rerun = true;
-            return;
-        };
-        let task = Task {
-            remove: std::mem::take(&mut slot.remove),
-            ..task
-        };
-        slot.job_started = Instant::now();
-        slot.rerun = false;
-        let known = self.inventory.pool(name, &slot.spec.path);
-        let opener = OpenContext {
-            known_id: known.map(|known| known.id).filter(|id| !id.is_nil()),
-            cache: known.and_then(|known| known.cache.clone()),
-            ..opener
-        };
-        let (pool, removing, id) = (name.to_owned(), slot.removing, slot.id);
-        // Prefer the inventory record, which also lists the disks of a pool that was adopted without naming
-        // them.
-        let recorded = known
-            .filter(|_| removing)
-            .and_then(|known| known.removal_spec(name));
-        let spec = recorded.unwrap_or_else(|| slot.spec.clone());
-        let (boot, done) = (self.boot.clone(), self.done.clone());
-        let revision = self.desired.pool_revisions.get(name).copied().unwrap_or(0);
-        if !removing && let Err(error) = self.inventory.record_creation(&spec, revision) {
-            tracing::warn!(pool, %error, "cannot record the pool in the inventory; creating it anyway");
-        }
-        let known: BTreeSet<Key> = self.desired.replicas.keys().copied().collect();
-        tokio::task::spawn_blocking(move || {
-            let outcome = if removing {
-                Outcome::Released(worker.release(&spec, &opener))
-            } else {
-                let result = worker.reconcile(&spec, &boot, &opener, &task).map(Box::new);
-                let search = match result.as_ref().map(|report| report.orphans.as_deref()) {
-                    // An unknown replica would be among the orphans.
-                    Ok(Some([])) => Some(Search::new()),
-                    _ => worker.search(&known),
-                };
-                Outcome::Reconciled(result, search)
-            };
-            // The receiver is dropped only when the agent shuts down.
-            drop(done.blocking_send(JobResult {
-                pool,
-                slot: id,
-                revision,
-                worker,
-                outcome,
-            }));
-        });
-    }
-
-    /// Returns all replicas and snapshot replicas that should exist, for orphan detection. Returns `None`
-    /// while the catalogue is in recovery, because its list may be incomplete.
-    fn wanted(&self) -> Option<Expected> {
-        (!self.desired.recovering).then(|| Expected {
-            replicas: self.desired.replicas.keys().copied().collect(),
-            snapshots: self.desired.snapshot_replicas.keys().copied().collect(),
-        })
-    }
-
     /// Schedules the removal of orphans. The request is ignored unless this node has the desired state on
     /// which it is based, or a newer one.
     pub fn remove_orphans(&mut self, request: proto::RemoveOrphans) {
@@ -318,78 +286,6 @@ impl Storage {
         };
         slot.remove = request.names;
         self.start(&request.pool);
-    }
-
-    fn work(&self, pool: &str) -> BTreeMap<Key, Work> {
-        let open = self.open();
-        self.desired
-            .replicas
-            .iter()
-            .filter(|(_, replica)| replica.pool == pool)
-            .filter_map(|(key, replica)| match replica.action {
-                ReplicaAction::Create { .. }
-                    if self.awaited_source(replica).is_some() || self.awaits_download(*key, replica) =>
-                {
-                    None
-                }
-                ReplicaAction::Create { .. } if !self.inventory.was_created(key.0, key.1) => {
-                    Some((*key, Work::Create))
-                }
-                ReplicaAction::Serve | ReplicaAction::Create { .. } => Some((*key, Work::Prepare)),
-                ReplicaAction::Delete if self.backups.is_writing(*key) || self.imports.is_using(*key) => None,
-                // Wait until the replica server has closed the files.
-                ReplicaAction::Delete
-                    if open.contains(key) || self.specs.contains_key(key) || self.deleted.contains(key) =>
-                {
-                    None
-                }
-                ReplicaAction::Delete => Some((*key, Work::Delete)),
-            })
-            .collect()
-    }
-
-    /// The snapshot replica that a new replica is restored from, and its size, while it is still being fetched.
-    fn awaited_source(&self, replica: &DesiredReplica) -> Option<(SnapshotReplicaKey, u64)> {
-        let source = replica.source?;
-        let key = (source.volume, source.snapshot, source.replica);
-        Some((
-            key,
-            self.desired.snapshot_replicas.get(&key)?.rebuild.as_ref()?.size,
-        ))
-    }
-
-    /// Returns the work for the snapshot replicas in a pool. A snapshot replica that the server may still
-    /// write to is neither deleted nor reported as missing. This uses a fresh server report instead of the
-    /// cached one.
-    fn snapshot_work(&self, pool: &str) -> BTreeMap<SnapshotReplicaKey, SnapshotTask> {
-        let reports = self.server.as_ref().map(Server::report).unwrap_or_default();
-        let is_being_created = |key: &SnapshotReplicaKey| {
-            reports.iter().any(|report| {
-                (report.volume, report.replica) == (key.0, key.2) && report.snapshots.contains(&key.1)
-            })
-        };
-        self.desired
-            .snapshot_replicas
-            .iter()
-            .filter(|(_, copy)| copy.pool == pool)
-            .filter(|(key, copy)| {
-                copy.action != SnapshotAction::Delete
-                    || !(is_being_created(key) || self.rebuilds.is_running(key))
-            })
-            .map(|(key, copy)| {
-                let action = match copy.action {
-                    SnapshotAction::Keep if is_being_created(key) => SnapshotAction::Create,
-                    action => action,
-                };
-                (
-                    *key,
-                    SnapshotTask {
-                        action,
-                        size: copy.size,
-                    },
-                )
-            })
-            .collect()
     }
 
     /// Processes the result of a pool job.
@@ -453,12 +349,23 @@ impl Storage {
         }
         let spec = slot.spec.clone();
         slot.revision = done.revision;
-        slot.record_result(report.clone());
-        let mut written = Ok(());
-        if let Ok(report) = report {
-            written = self.apply_pool_report(&done.pool, done.revision, &spec, &report);
+        let (scope, clock) = done.scope;
+        slot.checked = clock;
+        let pool_changed = slot.record_result(report.clone(), &scope, &self.desired);
+        if pool_changed {
+            self.activate_all();
         }
-        if rerun {
+        let mut written = Ok(());
+        if let Ok(report) = &report {
+            if pool_changed {
+                self.update_write_cache(report);
+            }
+            written = self.apply_pool_report(&done.pool, done.revision, &spec, report);
+        }
+        self.settle(&scope);
+        self.activity.unreported.extend(&scope);
+        let is_partial = || self.activity.volumes().any(|volume| !scope.contains(&volume));
+        if rerun || (pool_changed && report.is_ok() && is_partial()) {
             self.start(&done.pool);
         }
         written
@@ -469,6 +376,7 @@ impl Storage {
         if let Some(spec) = self.desired.pools.get(name) {
             let slot = Slot::new(spec.clone(), &self.lvm);
             self.pools.insert(name.to_owned(), slot);
+            self.activate_all();
             self.start(name);
         }
     }
@@ -486,8 +394,7 @@ impl Storage {
             ..PoolRecord::from_spec(spec, revision)
         };
         let mut changes = vec![InventoryChange::Pool(pool.to_owned(), found)];
-        let open = self.open();
-        self.abandoned.retain(|key| open.contains(key));
+        self.abandoned.retain(|key| self.reports.contains_key(key));
         for (key, result) in &report.replicas {
             let Some(wanted) = self.desired.replicas.get(key) else {
                 continue;
@@ -504,6 +411,8 @@ impl Storage {
                         && !self.awaits_download(*key, wanted) =>
                 {
                     let spec = self.spec(*key, wanted, report);
+                    // An unchanged spec makes the server retry a failed resize and refresh its report.
+                    self.unsent.insert(*key);
                     self.specs.insert(*key, spec);
                 }
                 _ => {}
@@ -520,6 +429,7 @@ impl Storage {
 
     /// Starts the periodic pool checks that are due.
     pub fn tick(&mut self) {
+        self.settle(&BTreeSet::new());
         let now = Instant::now();
         let due: Vec<_> = self
             .pools

@@ -29,6 +29,7 @@ impl Storage {
             for (key, _) in replicas.filter(|(_, replica)| replica.pool == name) {
                 if self.specs.remove(key).is_some() {
                     self.abandoned.insert(*key);
+                    self.unsent.insert(*key);
                 }
             }
         }
@@ -36,9 +37,12 @@ impl Storage {
 
     /// Whether the server reports an I/O failure of a replica in the pool.
     pub(super) fn has_failed_replica(&self, pool: &str) -> bool {
-        self.reports.iter().any(|report| {
-            let wanted = self.desired.replicas.get(&(report.volume, report.replica));
-            matches!(report.state, ReplicaState::Failed(_)) && wanted.is_some_and(|one| one.pool == pool)
-        })
+        let has_failed = |key| {
+            self.reports
+                .get(key)
+                .is_some_and(|report| matches!(report.state, ReplicaState::Failed(_)))
+        };
+        self.active_replicas()
+            .any(|(key, wanted)| wanted.pool == pool && has_failed(key))
     }
 }

@@ -1,11 +1,15 @@
 //! Per-pool state: the current job, the last result and the check schedule.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use stor_replication::ids::VolumeId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::agent::storage::pool_worker::{PoolReport, PoolWorker, Search};
+use crate::agent::storage::pool_worker::{PoolReport, PoolWorker, SWEEP_VOLUMES, Search};
+use crate::desired::Desired;
+use crate::desired::by_volume::{copy_range, replica_keys, snapshot_keys};
 use crate::pool::lvm::command::Lvm;
 use crate::pool::{Kind, PoolSpec, Usage};
 
@@ -39,7 +43,12 @@ pub(super) struct Slot {
     /// Something changed while the job was running, so another job must follow.
     pub(super) rerun: bool,
     pub(super) removing: bool,
+    /// The result of the last job, with the results of earlier jobs for the volumes that it did not cover.
     pub(super) last: Option<Result<Box<PoolReport>, String>>,
+    /// The activity clock at the start of that job.
+    pub(super) checked: u64,
+    /// When steady volumes were last checked, and the next one to check.
+    sweep: (Instant, VolumeId),
     /// The revision of the pool's spec that `last` refers to.
     pub(super) revision: u64,
     filling_fast: bool,
@@ -61,6 +70,8 @@ impl Slot {
             rerun: false,
             removing: false,
             last: None,
+            checked: 0,
+            sweep: (Instant::now(), VolumeId::default()),
             revision: 0,
             filling_fast: false,
             measured: None,
@@ -69,24 +80,81 @@ impl Slot {
         }
     }
 
-    /// Whether the periodic check of the pool is due.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        let interval = if self.filling_fast {
+    fn check_interval(&self) -> Duration {
+        if self.filling_fast {
             FAST_FILL_CHECK_INTERVAL
         } else {
             CHECK_INTERVAL
-        };
-        self.worker.is_some() && now.duration_since(self.job_started) >= interval
+        }
     }
 
-    /// Records the result of a job.
-    pub(super) fn record_result(&mut self, result: Result<Box<PoolReport>, String>) {
-        if let Ok(report) = &result {
-            self.measure(report.usage);
-        } else {
-            (self.filling_fast, self.measured) = (false, None);
+    /// Whether the periodic check of the pool is due.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.worker.is_some() && now.duration_since(self.job_started) >= self.check_interval()
+    }
+
+    /// Returns the volumes that the next job checks even if they are steady.
+    pub(super) fn next_sweep(&mut self, desired: &Desired) -> Vec<VolumeId> {
+        // LVM reports on a whole volume group, and a thin pool's usage is measured for all its snapshots at once.
+        if matches!(self.spec.kind, Kind::Thin(_)) {
+            return desired.stored_volumes(VolumeId::default()).collect();
         }
-        self.last = Some(result);
+        if self.sweep.0.elapsed() < self.check_interval() {
+            return Vec::new();
+        }
+        let mut volumes = desired.stored_volumes(self.sweep.1);
+        let batch = volumes.by_ref().take(SWEEP_VOLUMES).collect();
+        self.sweep = (Instant::now(), volumes.next().unwrap_or_default());
+        batch
+    }
+
+    /// Records the result of a job for the volumes in `scope`. Returns whether the pool has changed in a way that
+    /// affects all its volumes.
+    pub(super) fn record_result(
+        &mut self,
+        result: Result<Box<PoolReport>, String>,
+        scope: &BTreeSet<VolumeId>,
+        desired: &Desired,
+    ) -> bool {
+        let before = self.last.take().and_then(Result::ok);
+        let mut report = match result {
+            Ok(report) => report,
+            Err(error) => {
+                (self.filling_fast, self.measured, self.last) = (false, None, Some(Err(error)));
+                return before.is_some();
+            }
+        };
+        self.measure(report.usage);
+        report
+            .replicas
+            .retain(|key, _| desired.replicas.contains_key(key));
+        report
+            .snapshot_replicas
+            .retain(|key, _| desired.snapshot_replicas.contains_key(key));
+        let condition = |of: &PoolReport| {
+            (
+                of.id,
+                of.store.clone(),
+                of.cache,
+                of.obstacle.is_some(),
+                of.storage_failed,
+            )
+        };
+        let unchanged = before.filter(|before| condition(before) == condition(&report));
+        let has_changed = unchanged.is_none();
+        if let Some(mut all) = unchanged {
+            for &volume in scope {
+                copy_range(&mut all.replicas, &report.replicas, replica_keys(volume));
+                copy_range(
+                    &mut all.snapshot_replicas,
+                    &report.snapshot_replicas,
+                    snapshot_keys(volume),
+                );
+            }
+            (report.replicas, report.snapshot_replicas) = (all.replicas, all.snapshot_replicas);
+        }
+        self.last = Some(Ok(report));
+        has_changed
     }
 
     fn measure(&mut self, usage: Usage) {
@@ -136,7 +204,50 @@ fn is_filling_fast(before: Usage, now: Usage, elapsed: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use stor_replication::ids::{Lineage, ReplicaId};
+
     use super::*;
+    use crate::desired::{DesiredReplica, ReplicaAction};
+
+    impl Slot {
+        pub(in crate::agent::storage) fn postpone_sweep(&mut self) {
+            self.sweep.0 += Duration::from_hours(1);
+        }
+    }
+
+    #[test]
+    fn periodic_checks_visit_all_volumes_in_limited_batches() {
+        let replica = DesiredReplica {
+            volume_name: "db".to_owned(),
+            pool: "sp01".to_owned(),
+            size: 1 << 20,
+            lineage: Lineage::default(),
+            action: ReplicaAction::Serve,
+            source: None,
+            awaits_data: false,
+            import: None,
+        };
+        let volumes: Vec<_> = (0..300).map(|number| VolumeId(Uuid::from_u128(number))).collect();
+        let desired = Desired {
+            replicas: volumes
+                .iter()
+                .map(|id| ((*id, ReplicaId(1)), replica.clone()))
+                .collect(),
+            ..Desired::default()
+        };
+        let spec = PoolSpec {
+            name: "sp01".to_owned(),
+            path: "/pool".into(),
+            kind: Kind::File,
+        };
+        let mut slot = Slot::new(spec, &Lvm::default());
+        for expected in volumes.chunks(SWEEP_VOLUMES).cycle().take(3) {
+            slot.sweep.0 -= CHECK_INTERVAL;
+            assert_eq!(slot.next_sweep(&desired), expected);
+        }
+        slot.postpone_sweep();
+        assert_eq!(slot.next_sweep(&desired), []);
+    }
 
     #[test]
     fn fast_fill_is_detected_from_consumption_per_second() {

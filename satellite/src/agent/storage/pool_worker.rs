@@ -2,6 +2,7 @@
 //! blocking thread, one job at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_replication::ids::{CacheId, ReplicaId, VolumeId};
@@ -87,9 +88,15 @@ pub struct PoolWorker {
     lvm: Lvm,
     snapshot_replicas: FilePoolSnapshots,
     exclusive_usage: ExclusiveUsage,
-    last_orphan_scan: Option<(Instant, Expected, Vec<Orphan>)>,
+    last_orphan_scan: Option<(Instant, Arc<Expected>, Vec<Orphan>)>,
+    /// The result of a search since that scan.
+    last_search: Option<Search>,
     failed_removals: BTreeMap<String, RemovalFailures>,
 }
+
+/// The number of steady volumes that a periodic check visits. On a node with more volumes, the intervals between
+/// orphan scans grow in proportion, so the cost of an idle pool does not depend on its size.
+pub(super) const SWEEP_VOLUMES: usize = 256;
 
 /// Interval between orphan scans, which walk every directory of the pool.
 const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -104,7 +111,7 @@ pub struct Task {
     /// The operations on snapshot replicas.
     pub snapshot_replicas: BTreeMap<SnapshotReplicaKey, SnapshotTask>,
     /// Everything that should exist on this node, or `None` while that is unknown.
-    pub wanted: Option<Expected>,
+    pub wanted: Option<Arc<Expected>>,
     /// Names of the orphans to remove.
     pub remove: Vec<String>,
     /// A replica in the pool has failed: test whether the disk still accepts writes.
@@ -254,9 +261,12 @@ impl PoolWorker {
             self.last_orphan_scan = None;
             return None;
         };
+        let scale = u32::try_from(wanted.replicas.len() / SWEEP_VOLUMES)
+            .unwrap_or(u32::MAX)
+            .max(1);
         if task.remove.is_empty()
             && let Some((at, scanned_for, found)) = &self.last_orphan_scan
-            && at.elapsed()
+            && at.elapsed() / scale
                 < if scanned_for == wanted {
                     ORPHAN_SCAN_INTERVAL
                 } else {
@@ -265,12 +275,13 @@ impl PoolWorker {
         {
             return Some(found.clone());
         }
+        self.last_search = None;
         let removed = orphans::remove(store, wanted, &task.remove);
         let found = removed.and_then(|failures| Ok((orphans::find(store, wanted)?, failures)));
         match found {
             Ok((mut found, failures)) => {
                 self.record_failed_removals(&mut found, failures);
-                self.last_orphan_scan = Some((Instant::now(), wanted.clone(), found.clone()));
+                self.last_orphan_scan = Some((Instant::now(), Arc::clone(wanted), found.clone()));
                 Some(found)
             }
             Err(error) => {
@@ -296,6 +307,14 @@ impl PoolWorker {
             self.failed_removals
                 .insert(orphan.name.clone(), orphan.failures.clone());
         }
+    }
+
+    /// Like [`Self::search`], for a pool with orphans. A large pool is searched once for each orphan scan.
+    pub fn search_among_orphans(&mut self, known: &BTreeSet<Key>) -> Option<Search> {
+        if self.last_search.is_none() || known.len() <= SWEEP_VOLUMES {
+            self.last_search = self.search(known);
+        }
+        self.last_search.clone()
     }
 
     /// Scans for replicas that are not in `known`. Returns `None` if the pool is not open or cannot be

@@ -1,12 +1,12 @@
 //! Status reports to the controllers about the node's pools, replicas and snapshot replicas.
 
-use std::collections::BTreeMap;
-
 use stor_proto::satellite as proto;
+use stor_replication::ids::VolumeId;
 use stor_replication::metadata_format::Superblock;
 
 use super::pool_state::Slot;
 use super::{Key, Storage};
+use crate::desired::by_volume::{replica_keys, snapshot_keys};
 use crate::desired::snapshots::{DesiredSnapshotReplica, SnapshotAction, SnapshotReplicaKey};
 use crate::desired::{DesiredReplica, ReplicaAction};
 use crate::pool::orphans::Orphan;
@@ -100,19 +100,41 @@ impl Storage {
         failed.collect()
     }
 
-    /// Returns the status of each snapshot replica.
-    pub fn snapshot_replicas(&self) -> Vec<proto::SnapshotReplicaStatus> {
+    /// Returns the replicas and snapshot replicas of each volume whose status may have changed since the last call.
+    pub fn take_volume_reports(
+        &mut self,
+    ) -> Vec<(
+        VolumeId,
+        Vec<proto::ReplicaStatus>,
+        Vec<proto::SnapshotReplicaStatus>,
+    )> {
+        // Unknown replicas are reported again next time, because they may be gone by then.
+        let searches = self.pools.values().filter_map(|slot| slot.search.as_ref());
+        let unknown = searches
+            .flat_map(|search| search.keys().map(|key| key.0))
+            .collect();
+        let mut volumes = std::mem::replace(&mut self.activity.unreported, unknown);
+        volumes.extend(&self.activity.unreported);
+        volumes.extend(self.activity.volumes());
+        let report = |volume| (volume, self.replicas(volume), self.snapshot_replicas(volume));
+        volumes.into_iter().map(report).collect()
+    }
+
+    fn snapshot_replicas(&self, volume: VolumeId) -> Vec<proto::SnapshotReplicaStatus> {
         let found = |key: &SnapshotReplicaKey, copy: &DesiredSnapshotReplica| {
             let report = self.pools.get(&copy.pool)?.last.as_ref()?.as_ref().ok()?;
             report.snapshot_replicas.get(key)
         };
         let copy_progress = |key: &SnapshotReplicaKey| {
-            let of = |report: &&ReplicaReport| (report.volume, report.replica) == (key.0, key.2);
-            self.reports.iter().find(of)?.cow_progress.get(&key.1).copied()
+            self.reports
+                .get(&(key.0, key.2))?
+                .cow_progress
+                .get(&key.1)
+                .copied()
         };
         self.desired
             .snapshot_replicas
-            .iter()
+            .range(snapshot_keys(volume))
             .filter_map(|(key, copy)| {
                 if copy.action == SnapshotAction::Keep
                     && let Some(progress) = copy_progress(key)
@@ -133,30 +155,21 @@ impl Storage {
             .collect()
     }
 
-    /// Returns the status of each replica.
-    pub fn replicas(&self) -> Vec<proto::ReplicaStatus> {
-        let reports: BTreeMap<_, _> = self
-            .reports
-            .iter()
-            .map(|report| ((report.volume, report.replica), report))
-            .collect();
-        let desired = self
-            .desired
-            .replicas
-            .iter()
-            .filter_map(|(key, wanted)| self.replica(*key, wanted, reports.get(key).copied()));
-        desired.chain(self.unknown_replicas()).collect()
+    fn replicas(&self, volume: VolumeId) -> Vec<proto::ReplicaStatus> {
+        let desired = self.desired.replicas.range(replica_keys(volume));
+        let desired = desired.filter_map(|(key, wanted)| self.replica(*key, wanted, self.reports.get(key)));
+        desired.chain(self.unknown_replicas(volume)).collect()
     }
 
-    /// Returns the replicas found in the pools that are not in the desired state.
-    fn unknown_replicas(&self) -> impl Iterator<Item = proto::ReplicaStatus> + '_ {
+    /// Returns the volume's replicas found in the pools that are not in the desired state.
+    fn unknown_replicas(&self, volume: VolumeId) -> impl Iterator<Item = proto::ReplicaStatus> + '_ {
         let searched = self
             .pools
             .iter()
             .filter_map(|(name, slot)| Some((name, slot.search.as_ref()?)));
-        searched.flat_map(|(name, search)| {
+        searched.flat_map(move |(name, search)| {
             search
-                .iter()
+                .range(replica_keys(volume))
                 .filter(|(key, _)| !self.desired.replicas.contains_key(key))
                 .map(|(key, superblock)| unknown_replica_status(*key, name, superblock))
         })

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{SnapshotId, VolumeId};
 
 use super::{Key, Storage};
 use crate::agent::inventory::{InventoryChange, InventoryError};
 use crate::agent::storage::pool_worker::PoolReport;
+use crate::desired::by_volume::{replica_keys, snapshot_keys};
 use crate::desired::snapshots::SnapshotAction;
 use crate::desired::{Desired, DesiredReplica, ReplicaAction};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, ReplicaState, Server};
@@ -18,25 +19,32 @@ impl Storage {
     /// about to be created. Returns whether any spec was removed.
     pub(super) fn prune_specs(&mut self) -> bool {
         let before = self.specs.len();
-        let open = self.open();
         let (replicas, has_server) = (&self.desired.replicas, self.server.is_some());
-        self.specs.retain(|key, _| {
-            let wanted = matches!(replicas.get(key), Some(one) if one.action != ReplicaAction::Delete);
-            wanted || (has_server && !open.contains(key))
-        });
+        for volume in self.activity.volumes() {
+            let removed = self.specs.extract_if(replica_keys(volume), |key, _| {
+                let wanted = matches!(replicas.get(key), Some(one) if one.action != ReplicaAction::Delete);
+                !wanted && (!has_server || self.reports.contains_key(key))
+            });
+            self.unsent.extend(removed.map(|(key, _)| key));
+        }
         self.specs.len() < before
     }
 
-    /// Returns the replicas that the server had open at the last poll.
-    pub(super) fn open(&self) -> BTreeSet<Key> {
-        let key = |report: &ReplicaReport| (report.volume, report.replica);
-        self.reports.iter().map(key).collect()
+    /// Updates the specs of a volume with the snapshots for which the server may create a snapshot replica.
+    pub(super) fn update_allowed_snapshots(&mut self, volume: VolumeId) {
+        for (key, spec) in self.specs.range_mut(replica_keys(volume)) {
+            spec.snapshots = snapshots_with_action(&self.desired, *key, SnapshotAction::Create);
+            self.unsent.insert(*key);
+        }
     }
 
-    /// Updates each replica's spec with the snapshots for which the server may create a snapshot replica.
-    pub(super) fn update_allowed_snapshots(&mut self) {
+    /// Puts a pool's write cache id into all its specs at once, so that no replica is reopened with the old one.
+    pub(super) fn update_write_cache(&mut self, report: &PoolReport) {
         for (key, spec) in &mut self.specs {
-            spec.snapshots = snapshots_with_action(&self.desired, *key, SnapshotAction::Create);
+            if spec.store == report.store && spec.cache != report.cache {
+                spec.cache = report.cache;
+                self.unsent.insert(*key);
+            }
         }
     }
 
@@ -66,45 +74,60 @@ impl Storage {
         }
     }
 
-    pub(super) fn serve(&self) {
-        if let Some(server) = &self.server {
+    /// Passes the changes since the last call to the server.
+    pub(super) fn serve(&mut self) {
+        let unsent = std::mem::take(&mut self.unsent);
+        let Some(server) = &self.server else {
+            return;
+        };
+        if std::mem::take(&mut self.readable_changed) {
             server.set_readable_snapshots(rebuild::readable_snapshots(&self.desired, &self.stores()));
-            let copies = self.desired.snapshot_replicas.iter();
-            let unwanted = copies.filter(|(_, copy)| copy.action == SnapshotAction::Delete);
-            server.abort_snapshots(unwanted.map(|(key, _)| *key).collect());
-            server.set(self.specs.values().cloned().collect());
         }
+        let unwanted = self
+            .active_snapshots()
+            .filter(|(_, copy)| copy.action == SnapshotAction::Delete);
+        server.abort_snapshots(unwanted.map(|(key, _)| *key).collect());
+        server.update(
+            unsent
+                .into_iter()
+                .map(|key| (key, self.specs.get(&key).cloned()))
+                .collect(),
+        );
     }
 
     /// Polls the replica server. Returns whether anything changed.
     pub fn poll_server(&mut self) -> Result<bool, InventoryError> {
         let transfers_changed = self.advance_transfers();
-        let Some(server) = &self.server else {
-            return Ok(transfers_changed);
-        };
-        let reports = server.report();
-        if reports == self.reports {
+        self.unrecorded
+            .extend(self.server.iter().flat_map(Server::take_changed_reports));
+        self.unrecorded
+            .retain(|key, report| self.reports.get(key) != report.as_ref());
+        if self.unrecorded.is_empty() {
             return Ok(transfers_changed);
         }
-        for report in &reports {
-            if let ReplicaState::Failed(reason) | ReplicaState::Damaged(reason) = &report.state
-                && !self.reports.iter().any(|before| before.has_same_state(report))
+        let ready = self
+            .unrecorded
+            .values()
+            .flatten()
+            .filter(|report| report.state == ReplicaState::Ready);
+        // Record the ready replicas before the controllers learn of them and stop requesting their creation.
+        self.inventory
+            .change(ready.map(|report| InventoryChange::Created(report.volume, report.replica)))?;
+        let mut only_progress_changed = true;
+        for (key, report) in std::mem::take(&mut self.unrecorded) {
+            let before = self.reports.remove(&key);
+            if let Some(report) = &report
+                && let ReplicaState::Failed(reason) | ReplicaState::Damaged(reason) = &report.state
+                && before.as_ref().is_none_or(|before| before.state != report.state)
             {
                 tracing::error!(volume = %report.volume, replica = %report.replica, reason, "replica failed");
             }
+            let [before, now] =
+                [&before, &report].map(|one| one.as_ref().map(ReplicaReport::without_progress));
+            only_progress_changed &= before == now;
+            self.reports.extend(report.map(|report| (key, report)));
+            self.activity.activate(key.0);
         }
-        let ready = reports
-            .iter()
-            .filter(|report| report.state == ReplicaState::Ready);
-        let created: Vec<_> = ready
-            .map(|report| InventoryChange::Created(report.volume, report.replica))
-            .collect();
-        // Record the ready replicas before the controllers learn of them and stop requesting their creation.
-        self.inventory.change(created)?;
-        let only_progress_changed = reports.iter().map(ReplicaReport::without_progress);
-        let only_progress_changed =
-            only_progress_changed.eq(self.reports.iter().map(ReplicaReport::without_progress));
-        self.reports = reports;
         if only_progress_changed {
             // Only progress has changed: report it, but do not run the pool jobs.
             return Ok(true);
@@ -119,21 +142,25 @@ impl Storage {
 
     /// Whether a replica is being opened or closed, so that the server's report will change soon.
     pub fn is_pending(&self) -> bool {
-        let reported = |key: &Key| {
-            self.reports.iter().any(|report| {
-                (report.volume, report.replica) == *key && report.state != ReplicaState::Opening
-            })
+        let is_opening = |key: &Key| {
+            self.reports
+                .get(key)
+                .is_none_or(|report| report.state == ReplicaState::Opening)
         };
-        self.specs.keys().any(|key| !reported(key))
-            || self
-                .reports
-                .iter()
-                .any(|report| !self.specs.contains_key(&(report.volume, report.replica)))
+        self.activity.volumes().any(|volume| {
+            self.specs
+                .range(replica_keys(volume))
+                .any(|(key, _)| is_opening(key))
+                || self
+                    .reports
+                    .range(replica_keys(volume))
+                    .any(|(key, _)| !self.specs.contains_key(key))
+        })
     }
 
     /// Closes every replica.
     pub fn close(&mut self) {
-        self.specs.clear();
+        self.unsent.extend(std::mem::take(&mut self.specs).into_keys());
         self.serve();
     }
 
@@ -158,8 +185,8 @@ fn snapshots_with_action(
 ) -> BTreeSet<SnapshotId> {
     desired
         .snapshot_replicas
-        .iter()
-        .filter(|(key, copy)| (key.0, key.2) == (volume, replica) && copy.action == action)
+        .range(snapshot_keys(volume))
+        .filter(|(key, copy)| key.2 == replica && copy.action == action)
         .map(|(key, _)| key.1)
         .collect()
 }

@@ -16,9 +16,11 @@ use tempfile::TempDir;
 use super::report::snapshot_replica_status;
 use super::*;
 use crate::desired::DesiredReplica;
+use crate::desired::snapshots::SnapshotAction;
 use crate::peer_tls::Peers;
 use crate::pool::Kind;
 use crate::pool::lvm::{Device, ThinSpec, tests as lvm};
+use crate::snapshot::file_pool::SnapshotTask;
 
 /// Far longer than any step takes, so it is reached only if there is a bug.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +100,7 @@ async fn replica_is_not_deleted_while_it_may_still_be_created() {
     );
     // The server has not been polled since, so its state is unknown.
     storage.set(&desired(&pool, key, ReplicaAction::Delete));
-    assert_eq!(storage.work("sp01"), BTreeMap::new());
+    assert_eq!(storage.work("sp01", &[key.0].into()), BTreeMap::new());
 
     let deleted = async {
         while !storage.deleted.contains(&key) {
@@ -113,6 +115,68 @@ async fn replica_is_not_deleted_while_it_may_still_be_created() {
     assert!(storage.server.as_ref().unwrap().report().is_empty());
     let has_files = crate::pool::file::replica_files::has_volumes(&pool).unwrap();
     assert!(!has_files, "files of the deleted replica remain");
+}
+
+/// Runs jobs and polls until no volume is active. Returns the volumes that the jobs covered.
+async fn settle(storage: &mut Storage, jobs: &mut mpsc::Receiver<JobResult>) -> BTreeSet<VolumeId> {
+    let mut covered = BTreeSet::new();
+    let settled = async {
+        while storage.activity.volumes().next().is_some() || storage.pools["sp01"].worker.is_none() {
+            storage.poll_server().unwrap();
+            if let Ok(Some(done)) = tokio::time::timeout(Duration::from_millis(2), jobs.recv()).await {
+                covered.extend(&done.scope.0);
+                storage.handle_job_result(done).unwrap();
+            }
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, settled).await.unwrap();
+    covered
+}
+
+#[tokio::test]
+async fn change_to_one_volume_checks_and_reports_no_other() {
+    let directory = TempDir::new_in("/var/tmp").unwrap();
+    let pool = directory.path().join("pool");
+    std::fs::create_dir(&pool).unwrap();
+    let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
+    let server = Server::start("127.0.0.1:0".parse().unwrap(), Peers::default()).unwrap();
+    let (done, mut jobs) = mpsc::channel(4);
+    let mut storage = Storage::new("s1", "boot", inventory, Some(server), done);
+    let key = |number| (VolumeId(uuid::Uuid::from_u128(number)), ReplicaId(1));
+    storage.set(&Desired {
+        replicas: BTreeMap::new(),
+        ..desired(&pool, key(0), ReplicaAction::Serve)
+    });
+    settle(&mut storage, &mut jobs).await;
+
+    for key in (1..4).map(key) {
+        storage.pools.get_mut("sp01").unwrap().postpone_sweep();
+        storage.set_volumes(
+            &desired(&pool, key, ReplicaAction::Create { in_sync: true }),
+            &[key.0],
+        );
+        storage.handle_job_result(jobs.recv().await.unwrap()).unwrap();
+        let created = async {
+            while !storage.inventory.was_created(key.0, key.1) {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+                storage.poll_server().unwrap();
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, created).await.unwrap();
+        storage.set_volumes(&desired(&pool, key, ReplicaAction::Serve), &[key.0]);
+        assert_eq!(settle(&mut storage, &mut jobs).await, [key.0].into());
+        let reports = storage.take_volume_reports();
+        assert_eq!(reports.len(), 1);
+        assert_eq!(reports[0].1[0].state(), proto::ReplicaState::Ready);
+        assert!(storage.take_volume_reports().is_empty());
+    }
+
+    storage.set_volumes(&Desired::default(), &[key(2).0]);
+    assert_eq!(settle(&mut storage, &mut jobs).await, [key(2).0].into());
+    let served = storage.server.as_ref().unwrap().report();
+    let served: BTreeSet<_> = served.iter().map(|report| report.volume).collect();
+    assert_eq!(served, [key(1).0, key(3).0].into());
+    assert_eq!(storage.expected.replicas, [key(1), key(3)].into());
 }
 
 /// The controllers abandon a snapshot replica that is reported as missing.

@@ -146,6 +146,7 @@ impl Loop<'_> {
         snapshot: SnapshotId,
         new: NewCowSnapshot,
     ) -> Result<SnapshotProgress, SnapshotError> {
+        self.changed.insert(key);
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return Err(SnapshotError::Failed);
         };
@@ -170,7 +171,7 @@ impl Loop<'_> {
         };
         let mut tokens = ForReplica(&mut self.pending, key);
         let tasks = served.continue_background_copy(&mut self.reactor, &self.pool, &mut tokens);
-        self.changed |= served.cow.progress_changed();
+        self.changed.extend(served.cow.progress_changed().then_some(key));
         for task in tasks {
             self.spawn_cow_task(key, task);
         }
@@ -256,7 +257,7 @@ impl Loop<'_> {
                 );
             }
         }
-        self.changed = true;
+        self.changed.insert(key);
         // Another snapshot attempt may have been waiting for this step.
         self.start_snapshot_task(key);
     }
@@ -278,7 +279,7 @@ impl Loop<'_> {
             return;
         }
         tracing::warn!(volume = %key.0, replica = %key.1, count, reason, "aborting copy-on-write snapshots");
-        self.changed = true;
+        self.changed.insert(key);
         let mut tokens = ForReplica(&mut self.pending, key);
         served.release(&mut self.reactor, &self.pool, &mut tokens);
         self.advance_cow(key);
@@ -320,7 +321,11 @@ impl Loop<'_> {
     /// The space of this thread's snapshots, by pool.
     pub(super) fn cow_space(&self) -> HashMap<PathBuf, CowSpace> {
         let mut pools: HashMap<PathBuf, CowSpace> = HashMap::new();
-        for slot in self.slots.values() {
+        for slot in self
+            .with_cow
+            .union(&self.changed)
+            .filter_map(|key| self.slots.get(key))
+        {
             let Slot::Served(served) = slot else { continue };
             let (reserved, reclaimable) = (served.cow.reserved(), served.cow.can_reclaim_space());
             if reserved > 0 || reclaimable {

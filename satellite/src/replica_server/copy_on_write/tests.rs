@@ -71,7 +71,7 @@ impl<'a> Fixture<'a> {
         bench
             .server
             .mailbox
-            .post(|inbox| inbox.wanted = Some((1, vec![spec.clone()])));
+            .post(|inbox| inbox.change_wanted(1, vec![(key(), Some(spec.clone()))]));
         bench.until(|server| matches!(server.slots.get(&key()), Some(Slot::Served(_))));
         for from in [0, SIZE - MIB] {
             let data = File::options().write(true).open(&spec.data).unwrap();
@@ -181,7 +181,7 @@ fn replica_closes_after_its_snapshots_complete() {
     bench
         .server
         .mailbox
-        .post(|inbox| inbox.wanted = Some((2, Vec::new())));
+        .post(|inbox| inbox.change_wanted(2, vec![(key(), None)]));
     bench.until(|server| server.slots.is_empty());
     bench.assert_complete();
 }
@@ -191,7 +191,7 @@ fn closing_replica_does_not_wait_for_deleted_snapshot() {
     let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
     bench.server.mailbox.post(|inbox| {
-        inbox.wanted = Some((2, Vec::new()));
+        inbox.change_wanted(2, vec![(key(), None)]);
         inbox.unwanted = BTreeSet::from([(key().0, SNAPSHOT, key().1)]);
     });
     bench.until(|server| server.slots.is_empty());
@@ -217,7 +217,6 @@ fn full_pool_reclaims_space_by_aborting_snapshots() {
 fn snapshot_space_is_reserved_and_reclaimed_across_threads() {
     let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
-    bench.server.mark_changed();
     bench.server.publish();
     let spec = ReplicaSpec {
         volume: VolumeId(Uuid::from_u128(2)),
@@ -227,7 +226,9 @@ fn snapshot_space_is_reserved_and_reclaimed_across_threads() {
     };
     let other_key = (spec.volume, spec.replica);
     let mut other = Loop::new(Reactor::new(BackendChoice::Auto).unwrap(), &shared);
-    other.mailbox.post(|inbox| inbox.wanted = Some((1, vec![spec])));
+    other
+        .mailbox
+        .post(|inbox| inbox.change_wanted(1, vec![(other_key, Some(spec))]));
     while !matches!(other.slots.get(&other_key), Some(Slot::Served(_))) {
         other.run_once(&mut Vec::new());
     }
