@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_replication::replica::Event;
+
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
 use super::open::{self, OpenError};
 use super::replica::Served;
@@ -144,6 +146,7 @@ impl Loop<'_> {
             for conn in served.conns.clone() {
                 self.drop_conn(conn, reason);
             }
+            self.step(key, Event::Closing);
         }
     }
 

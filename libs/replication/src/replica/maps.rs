@@ -214,6 +214,12 @@ impl Maps {
         self.held.expire(now + CLEAR_DELAY);
     }
 
+    /// Makes the next batches release all held extents and clear the clean regions, without the usual delay.
+    pub(super) fn release_now(&mut self, now: Time) {
+        self.held.expire(now);
+        self.clear_at = self.clear_at.map(|_| now);
+    }
+
     /// Creates and drops out-of-sync maps to match `roster`. Call this before the superblock's in-sync set is
     /// updated.
     //= docs/dev/replication.md#R10
@@ -298,8 +304,10 @@ impl Maps {
         }
         let slot = u8::try_from(slot).unwrap_or(u8::MAX);
         let occupied = map.into_iter().flat_map(|map| map.occupied);
+        let pages = occupied.map(|index| PageId::OutOfSync(slot, index));
+        // Skip pages whose first write failed. Erasing them would need space that a full pool does not have.
         self.leftovers
-            .extend(occupied.map(|index| PageId::OutOfSync(slot, index)));
+            .extend(pages.filter(|page| self.seqs.contains_key(page)));
     }
 
     /// Drops the out-of-sync maps that have pages waiting to be stored. Returns whether there were any.
@@ -546,6 +554,10 @@ impl Maps {
                 self.pending_pages.insert(PageId::Superblock);
             }
         } else {
+            if batch.pages.is_empty() {
+                // Erasing failed. Give it up, because each failure delays the pages that writes wait for.
+                self.leftovers.clear();
+            }
             self.pending_pages.extend(batch.pages);
             for page in &batch.first_writes {
                 self.seqs.remove(page);

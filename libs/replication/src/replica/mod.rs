@@ -111,6 +111,9 @@ pub enum Event<P> {
     DiskResponsive,
     /// A [`Command::CheckFreeSpace`] found free space in the pool.
     SpaceAvailable,
+    /// The replica is about to be closed. It clears the dirty bits that it no longer needs, so that its next
+    /// start does not treat them as the result of a crash.
+    Closing,
     /// The time returned by [`Replica::deadline`] was reached.
     Tick,
 }
@@ -453,6 +456,7 @@ impl<P: Clone> Replica<P> {
             Event::Grown { size } => self.grown(size),
             Event::DiskResponsive => self.store_failure(),
             Event::SpaceAvailable => self.full = false,
+            Event::Closing => self.maps.release_now(now),
             Event::Tick => {}
         }
         self.begin_snapshots(out);

@@ -86,6 +86,23 @@ fn dropped_map_is_erased() {
     }
 }
 
+#[test]
+fn map_that_did_not_fit_in_the_pool_is_not_erased() {
+    let mut bench = Bench::with_size(SIZE);
+    bench.open(1, view(1, 0), &[]);
+    bench.store_view(1, view(1, 1), &[(B, ConfigSeq(1))]);
+    write(&mut bench, 1, 2 * BITS);
+    clean(&mut bench, 1);
+    let page = PageId::OutOfSync(0, 2);
+    assert!(bench.pending.pop_front().unwrap().iter().any(|stored| stored.id == page));
+    bench.step(Event::PagesStored {
+        result: Err(DiskError::NoSpace),
+    });
+    bench.tick(2000);
+    bench.stored();
+    assert!(!bench.meta.contains_key(&page.offset(false)));
+}
+
 /// Release 0.1.0 did not erase dropped maps.
 #[test]
 fn new_page_replaces_both_copies_from_an_older_map() {

@@ -147,6 +147,17 @@ fn shutdown_releases_held_extents() {
 }
 
 #[test]
+fn closing_keeps_only_the_bits_of_dirty_regions() {
+    let mut bench = opened(GIB);
+    write(&mut bench, 0..5);
+    clean(&mut bench, 0..3);
+    assert_eq!(dirty_on_disk(&bench), 64);
+    bench.step(stor_replication::replica::Event::Closing);
+    bench.stored();
+    assert_eq!(dirty_on_disk(&bench), 2);
+}
+
+#[test]
 fn bits_are_cleared_while_others_are_being_set() {
     let mut bench = opened(GIB);
     write(&mut bench, [0]);
