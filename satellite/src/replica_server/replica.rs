@@ -24,6 +24,10 @@ use crate::pool::lvm::mapped_chunks::MappedChunks;
 use crate::pool::lvm::thin_volumes::{Part, ThinStore};
 use crate::snapshot::copy_on_write::CowSnapshots;
 
+/// Maximum number of threads that find extents or digests for one replica. A repair compares four ranges at a
+/// time, and flushes may be waiting for it.
+const MAX_RUNNING_QUERIES: usize = 4;
+
 /// The purpose of a replica's reactor operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Work {
@@ -73,9 +77,9 @@ pub(super) struct Served {
     /// Whether the replica accepts no more connections and closes when idle.
     pub(super) closing: bool,
     commands: Vec<Command<Data>>,
-    /// Queued queries for extents and digests. The first is running if `query_running` is set.
+    /// Queued queries for extents and digests.
     range_queries: VecDeque<(u64, ByteRange, RangeQuery)>,
-    query_running: bool,
+    running_queries: usize,
     thin_holes: ThinHoles,
     /// Queued snapshot checks and creations. The first is running if `snapshot_running` is set.
     snapshots: VecDeque<(u64, SnapshotId, SnapshotAction)>,
@@ -155,7 +159,7 @@ impl Served {
             closing: false,
             commands: Vec::new(),
             range_queries: VecDeque::new(),
-            query_running: false,
+            running_queries: 0,
             thin_holes: ThinHoles::default(),
             snapshots: VecDeque::new(),
             snapshot_running: false,
@@ -180,14 +184,14 @@ impl Served {
         self.pending == 0
     }
 
-    /// Starts the next range query, unless one is running. Returns the query and the file to read.
+    /// Starts the next range query, unless the limit is reached. Returns the query and the file to read.
     pub(super) fn next_range_query(&mut self) -> Option<(u64, ByteRange, RangeQuery, Fd)> {
-        if self.query_running {
+        if self.running_queries >= MAX_RUNNING_QUERIES {
             return None;
         }
-        let (op, range, query) = self.range_queries.front()?;
-        self.query_running = true;
-        Some((*op, *range, *query, self.data))
+        let (op, range, query) = self.range_queries.pop_front()?;
+        self.running_queries += 1;
+        Some((op, range, query, self.data))
     }
 
     /// Returns the length of the hole at the start of `range` that a thin pool's metadata proves.
@@ -207,10 +211,9 @@ impl Served {
             .hole_at(now, (range, size), mapped, self.core.writes_in_flight())
     }
 
-    /// Records that the running range query has finished.
+    /// Records that a range query has finished.
     pub(super) fn range_query_finished(&mut self) {
-        self.query_running = false;
-        self.range_queries.pop_front();
+        self.running_queries -= 1;
         self.pending -= 1;
     }
 

@@ -38,8 +38,13 @@ pub(super) async fn summarize(
         .unwrap_or_default();
     let nodes = load::nodes(view.rows()).await?;
     let pools = load::pools(view.rows()).await?;
-    let rows = load::volumes(view.rows(), &triage.notable).await?;
     let timeline = load::timeline(view.rows()).await?;
+    let rows = if timeline.as_ref().is_some_and(|timeline| timeline.in_recovery) {
+        // During a recovery, every served replica without a row is reported as unknown.
+        load::volumes_matching(view.rows(), load::VolumeFilter::All).await?
+    } else {
+        load::volumes(view.rows(), &triage.notable).await?
+    };
     let tombstones = load::tombstones(view.rows(), None).await?;
     let snapshots =
         snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;

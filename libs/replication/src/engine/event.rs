@@ -16,8 +16,8 @@ use crate::wire::Header;
 pub struct LinkId(pub u64);
 
 impl LinkId {
-    /// Drivers use the highest byte of an ID for their own purposes.
-    const PROBE: u64 = 1 << 48;
+    /// Drivers use the highest byte of an ID for their own purposes, and bit 48 for a secondary's links.
+    const PROBE: u64 = 1 << 52;
 
     pub(super) fn probe(number: u64) -> Self {
         Self(Self::PROBE | number)

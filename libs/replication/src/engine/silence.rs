@@ -32,6 +32,8 @@ const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Probe {
     connection: Connection,
+    /// When to give up a connection attempt. The kernel would repeat a lost SYN only after a second.
+    connect_by: Option<Time>,
     /// The time from which the replica is silent.
     expires: Time,
 }
@@ -151,14 +153,21 @@ impl<P: Payload> Engine<P> {
             Some((_, Check::Probe)) => {
                 peer.probe = Some(Probe {
                     connection: Connection::Due(now),
+                    connect_by: None,
                     expires: now + peer.timeouts.silence / 2,
                 });
             }
             None => {}
         }
-        if let Some(probe) = &mut peer.probe
-            && matches!(probe.connection, Connection::Due(at) if at <= now)
+        let Some(probe) = &mut peer.probe else { return };
+        if let Connection::Dialled(link) = probe.connection
+            && probe.connect_by.is_some_and(|at| at <= now)
         {
+            out.push(Command::Disconnect { replica, link });
+            probe.connection = Connection::Due(now);
+        }
+        if matches!(probe.connection, Connection::Due(at) if at <= now) {
+            probe.connect_by = Some(now + REDIAL_DELAY.max(peer.timeouts.silence / 6));
             let link = LinkId::probe(self.next_link);
             self.next_link += 1;
             probe.connection = Connection::Dialled(link);
@@ -167,13 +176,14 @@ impl<P: Payload> Engine<P> {
     }
 
     pub(super) fn probe_connected(&mut self, replica: ReplicaId, link: LinkId, out: &mut Vec<Command<P>>) {
-        if !self
+        let peer = self
             .peers
-            .get(&replica)
-            .is_some_and(|peer| peer.is_probed_on(link))
-        {
+            .get_mut(&replica)
+            .filter(|peer| peer.is_probed_on(link));
+        let Some(probe) = peer.and_then(|peer| peer.probe.as_mut()) else {
             return;
-        }
+        };
+        probe.connect_by = None;
         let header = Header {
             kind: Kind::Ping,
             flags: 0,

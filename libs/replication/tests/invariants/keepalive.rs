@@ -143,6 +143,18 @@ fn probe_response_prevents_the_removal_but_grants_no_lease() {
 }
 
 #[test]
+fn probe_is_dialled_again_if_its_syn_is_lost() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    let behind_full_queue = |sent: &super::bench::Sent| sent.replica != B || sent.link.is_probe();
+    rig.write(1, block(0));
+    rig.offline.push(B);
+    rig.run_if(900, behind_full_queue);
+    rig.offline.clear();
+    rig.run_if(1500, behind_full_queue);
+    assert_eq!((rig.proposed, rig.closed), (vec![], vec![]));
+}
+
+#[test]
 fn replicas_that_return_one_after_the_other_are_kept() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));

@@ -94,7 +94,14 @@ fn map_that_did_not_fit_in_the_pool_is_not_erased() {
     write(&mut bench, 1, 2 * BITS);
     clean(&mut bench, 1);
     let page = PageId::OutOfSync(0, 2);
-    assert!(bench.pending.pop_front().unwrap().iter().any(|stored| stored.id == page));
+    assert!(
+        bench
+            .pending
+            .pop_front()
+            .unwrap()
+            .iter()
+            .any(|stored| stored.id == page)
+    );
     bench.step(Event::PagesStored {
         result: Err(DiskError::NoSpace),
     });

@@ -75,13 +75,14 @@ impl<P: Payload> Engine<P> {
         Some(&self.row.replicas.get(target)?.node)
     }
 
-    /// Returns the number of usable in-sync replicas, or zero if writes wait for the resync.
+    /// Returns the number of usable in-sync replicas, or zero if writes wait for the resync. A deferred write
+    /// keeps its range lock until the resync has copied its blocks.
     fn redundancy(&self) -> usize {
         let usable = self
             .in_sync_peers()
             .filter(|(_, peer)| peer.is_open() && !peer.waits_for_space())
             .count();
-        if usable < self.row.effective_min_in_sync() {
+        if usable < self.row.effective_min_in_sync() || self.ios.values().any(|io| io.deferred != 0) {
             0
         } else {
             usable
