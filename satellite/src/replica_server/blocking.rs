@@ -395,6 +395,7 @@ pub(super) fn is_no_space(event: &Event<Data>) -> bool {
         | Event::Grown { .. }
         | Event::DiskResponsive
         | Event::SpaceAvailable
+        | Event::Closing
         | Event::Tick => None,
     };
     error == Some(&DiskError::NoSpace)

@@ -105,8 +105,8 @@ pub(super) fn check_snapshot(
     snapshot: SnapshotId,
     replica: ReplicaId,
 ) -> Result<(), SnapshotError> {
-    let store = store.clone();
-    PREPARATIONS.poll((volume, snapshot, replica), move || {
+    let (group, store) = (&store.group, store.clone());
+    PREPARATIONS.poll((volume, snapshot, replica), group, move || {
         check_space(&store)?;
         let name = ThinStore::snapshot_name(volume, snapshot, replica);
         let size = store.active_size(&ThinStore::name(volume, replica, Part::Data));
@@ -243,7 +243,7 @@ mod tests {
         let (_proceed, wait) = std::sync::mpsc::sync_channel::<()>(1);
         let prepare = move || wait.recv().map_err(|_| SnapshotError::Failed);
         PREPARATIONS
-            .poll((volume, snapshot, replica), prepare)
+            .poll((volume, snapshot, replica), "blocked", prepare)
             .unwrap_err();
         assert_eq!(
             create_snapshot(&store, volume, snapshot, replica),
@@ -260,7 +260,7 @@ mod tests {
         store
             .create_volume(&ThinStore::snapshot_name(volume, key.1, replica), 4096)
             .unwrap();
-        PREPARATIONS.poll(key, || Ok(())).unwrap_err();
+        PREPARATIONS.poll(key, "vg", || Ok(())).unwrap_err();
         while !PREPARATIONS.has_succeeded(key) {
             std::thread::yield_now();
         }

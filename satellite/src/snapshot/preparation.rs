@@ -3,7 +3,7 @@
 //!
 //! LVM runs the commands of a volume group one at a time. A member of a snapshot group that passed its precheck
 //! first would quiesce its writes until LVM has prepared all others. A node does not know the groups, so it
-//! reports its preparations together, once none is running.
+//! reports the preparations of a volume group together, once none is running.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,10 @@ pub(crate) static PREPARATIONS: Preparations = Preparations(Mutex::new(BTreeMap:
 
 /// Running and recently finished preparations.
 #[derive(Debug, Default)]
-pub(crate) struct Preparations(Mutex<BTreeMap<SnapshotReplicaKey, State>>);
+pub(crate) struct Preparations(Mutex<Table>);
+
+/// The volume group and the state of each preparation.
+type Table = BTreeMap<SnapshotReplicaKey, (String, State)>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -38,6 +41,7 @@ impl Preparations {
     pub(crate) fn poll(
         &'static self,
         key: SnapshotReplicaKey,
+        group: &str,
         prepare: impl FnOnce() -> Result<(), SnapshotError> + Send + 'static,
     ) -> Result<(), SnapshotError> {
         let mut all = self.lock();
@@ -47,40 +51,41 @@ impl Preparations {
         let thread = std::thread::Builder::new().name("prepare-snapshot".to_owned());
         let started = thread.spawn(move || {
             let result = prepare();
-            self.lock().insert(key, State::Finished(Instant::now(), result));
+            if let Some((_, state)) = self.lock().get_mut(&key) {
+                *state = State::Finished(Instant::now(), result);
+            }
         });
         if let Err(error) = started {
             tracing::warn!(%error, "cannot start a thread to prepare a snapshot");
             return Err(SnapshotError::Failed);
         }
-        all.insert(key, State::Running);
+        all.insert(key, (group.to_owned(), State::Running));
         Err(SnapshotError::Unknown)
     }
 
     /// Whether the placeholder is being created.
     pub(crate) fn is_running(&self, key: SnapshotReplicaKey) -> bool {
-        self.lock().get(&key) == Some(&State::Running)
+        matches!(self.lock().get(&key), Some((_, State::Running)))
     }
 
     /// Whether this process has created the placeholder.
     pub(crate) fn has_succeeded(&self, key: SnapshotReplicaKey) -> bool {
-        matches!(self.lock().get(&key), Some(State::Finished(_, Ok(()))))
+        matches!(self.lock().get(&key), Some((_, State::Finished(_, Ok(())))))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<SnapshotReplicaKey, State>> {
+    fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Drops expired results, and returns the response to a precheck, or `None` if the preparation must start.
-fn response(
-    all: &mut BTreeMap<SnapshotReplicaKey, State>,
-    key: SnapshotReplicaKey,
-    now: Instant,
-) -> Option<Result<(), SnapshotError>> {
-    all.retain(|_, state| !matches!(state, State::Finished(at, _) if now - *at >= RESULT_TTL));
-    let any_running = all.values().any(|state| *state == State::Running);
-    Some(match *all.get(&key)? {
+fn response(all: &mut Table, key: SnapshotReplicaKey, now: Instant) -> Option<Result<(), SnapshotError>> {
+    all.retain(|_, (_, state)| !matches!(state, State::Finished(at, _) if now - *at >= RESULT_TTL));
+    let (group, state) = all.get(&key)?;
+    let any_running = all
+        .values()
+        .any(|(of, state)| of == group && *state == State::Running);
+    Some(match *state {
         State::Running => Err(SnapshotError::Unknown),
         State::Finished(at, Ok(())) if any_running && now - at < OTHERS_TIMEOUT => {
             Err(SnapshotError::Unknown)
@@ -106,10 +111,22 @@ mod tests {
         )
     }
 
+    fn in_one_group<const N: usize>(states: [(SnapshotReplicaKey, State); N]) -> Table {
+        Table::from(states.map(|(key, state)| (key, ("vg".to_owned(), state))))
+    }
+
+    #[test]
+    fn other_volume_groups_are_not_awaited() {
+        let now = Instant::now();
+        let mut all = in_one_group([(key(1), State::Finished(now, Ok(())))]);
+        all.insert(key(2), ("other".to_owned(), State::Running));
+        assert_eq!(response(&mut all, key(1), now), Some(Ok(())));
+    }
+
     #[test]
     fn success_waits_for_other_preparations_but_failure_does_not() {
         let now = Instant::now();
-        let mut all = BTreeMap::from([
+        let mut all = in_one_group([
             (key(1), State::Finished(now, Ok(()))),
             (key(2), State::Running),
             (key(3), State::Finished(now, Err(SnapshotError::NoSpace))),
@@ -125,7 +142,7 @@ mod tests {
     #[test]
     fn only_finished_preparations_expire() {
         let now = Instant::now();
-        let mut all = BTreeMap::from([(key(1), State::Finished(now, Ok(()))), (key(2), State::Running)]);
+        let mut all = in_one_group([(key(1), State::Finished(now, Ok(()))), (key(2), State::Running)]);
         assert_eq!(response(&mut all, key(1), now + RESULT_TTL), None);
         assert_eq!(response(&mut all, key(2), now + RESULT_TTL), NOT_YET);
     }

@@ -125,7 +125,7 @@ mod tests {
             slow.create_volume(&placeholder, 1 << 20).unwrap();
             Ok(())
         };
-        PREPARATIONS.poll(key, prepare).unwrap_err();
+        PREPARATIONS.poll(key, "vg", prepare).unwrap_err();
         let (action, size) = (SnapshotAction::Delete, 1 << 20);
         let work = BTreeMap::from([(key, SnapshotTask { action, size })]);
         let scan = || reconcile(&store, &ExclusiveUsage::default(), &work).unwrap();

@@ -41,7 +41,7 @@ pub(super) async fn summarize(
     let timeline = load::timeline(view.rows()).await?;
     let rows = if timeline.as_ref().is_some_and(|timeline| timeline.in_recovery) {
         // During a recovery, every served replica without a row is reported as unknown.
-        load::volumes_matching(view.rows(), load::VolumeFilter::All).await?
+        load::volumes_matching(view.rows(), VolumeFilter::All).await?
     } else {
         load::volumes(view.rows(), &triage.notable).await?
     };

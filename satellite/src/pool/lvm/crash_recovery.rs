@@ -16,6 +16,7 @@ use super::command::send_pool_message;
 use super::create::is_pool;
 use super::dm_status::DmStatus;
 use super::report::Lv;
+use super::suspend_lock::SuspendLock;
 use super::thin_volumes::{MAX_VOLUMES_PER_COMMAND, STOR_TAG, ThinStore};
 
 /// The most recent repair in a volume group.
@@ -93,16 +94,16 @@ impl ThinStore {
             return Ok(None);
         }
         // LVM reports only while no command is running. A device that is suspended both before and after the
-        // report is therefore not being changed.
+        // report is therefore not being changed, unless this process has suspended it for a snapshot.
+        let suspended = all.iter().filter(|lv| before.is_suspended(&self.group, &lv.name));
+        let locked: Vec<_> = suspended
+            .filter_map(|lv| Some((lv, SuspendLock::try_acquire(self, &lv.name)?)))
+            .collect();
         let now = self.lvm.mapped(&self.group)?;
-        let is_stuck = |lv: &&Lv| {
-            [before, &now]
-                .iter()
-                .all(|mapped| mapped.is_suspended(&self.group, &lv.name))
-        };
-        let (ours, others): (Vec<_>, Vec<_>) = all
+        let (ours, others): (Vec<_>, Vec<_>) = locked
             .iter()
-            .filter(is_stuck)
+            .map(|(lv, _)| *lv)
+            .filter(|lv| now.is_suspended(&self.group, &lv.name))
             .partition(|lv| lv.pool == self.pool && lv.has(STOR_TAG));
         let is_of_pool = |lv: &&Lv| lv.name.strip_prefix(&self.pool).is_some_and(is_component_suffix);
         let pool = others

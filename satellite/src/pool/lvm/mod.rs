@@ -29,6 +29,7 @@ mod metadata_snapshot;
 mod placeholder;
 pub mod report;
 mod report_cache;
+mod suspend_lock;
 #[cfg(test)]
 pub(crate) mod tests;
 mod thin_delta;

@@ -24,6 +24,7 @@ use stor_device::device_mapper::{self, Mapped, Target};
 
 use super::ThinError;
 use super::dm_status::mapped_name;
+use super::suspend_lock::SuspendLock;
 use super::thin_delta::thin_id;
 use super::thin_volumes::ThinStore;
 use crate::failpoint;
@@ -41,6 +42,7 @@ impl ThinStore {
     /// Replaces the contents of the active volume `placeholder` with a durable snapshot of the open volume
     /// `origin`. After an error, the placeholder must be removed.
     pub fn snapshot_into(&self, origin: &str, placeholder: &str) -> io::Result<()> {
+        let _lock = SuspendLock::try_acquire(self, origin).ok_or(io::ErrorKind::ResourceBusy)?;
         // LVM does not remove an open volume, so it cannot give the thin device id to another one.
         let pin = File::open(self.node(placeholder))?;
         let pool = device_mapper::with_table(&format!("{}-tpool", mapped_name(&self.group, &self.pool)))?;

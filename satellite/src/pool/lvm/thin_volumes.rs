@@ -24,6 +24,7 @@ use super::create::is_pool;
 use super::dm_status::{DmStatus, ThinPoolStatus};
 use super::health::check_pool_disks;
 use super::report::Lv;
+use super::suspend_lock::SuspendLock;
 use crate::pool::subprocess::CommandError;
 
 /// Tag of every LVM object that belongs to Stor.
@@ -201,6 +202,7 @@ impl ThinStore {
     /// Creates a thin snapshot that shares all chunks with `from`. The two volumes are independent
     /// afterwards.
     pub fn clone_volume(&self, from: &str, name: &str) -> Result<(), ThinError> {
+        let _lock = SuspendLock::acquire(self, from);
         let from = self.qualified_name(from);
         let arguments = [
             "--snapshot",
@@ -221,6 +223,7 @@ impl ThinStore {
             return Ok(());
         }
         let size = format!("{size}b");
+        let _lock = SuspendLock::acquire(self, &lv.name);
         Ok(self.change("lvextend", &["--size", &size, &self.qualified_name(&lv.name)])?)
     }
 
