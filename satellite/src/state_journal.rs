@@ -10,6 +10,9 @@
 //!
 //! Each record is flushed before the next is written, so only the last can be incomplete. It was never
 //! acknowledged and is ignored. The first write after a start or an error replaces the file.
+//!
+//! A file that may get records has format version 2. Release 0.1.0 then refuses to start, whereas it would discard
+//! a file of version 1 with records as corrupt.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -18,6 +21,11 @@ use std::path::{Path, PathBuf};
 use crate::state_file::{self, ReplaceError};
 
 const MAGIC: &[u8; 4] = b"\0JNL";
+
+/// The format version of a file that has only its content.
+pub(crate) const PLAIN_VERSION: u32 = 1;
+/// The format version of a file that may have records.
+pub(crate) const JOURNAL_VERSION: u32 = 2;
 
 /// A smaller file is cheap to replace and never has records, so release 0.1.0 can always read it.
 const MIN_CONTENT_BYTES: usize = 16 << 10;
@@ -28,31 +36,49 @@ pub(crate) struct Journal {
     path: PathBuf,
     /// The number of bytes that may still be appended.
     room: usize,
-    has_records: bool,
+    /// The format version of the file.
+    version: u32,
 }
 
 impl Journal {
-    pub(crate) fn new(path: &Path, has_records: bool) -> Self {
+    pub(crate) fn new(path: &Path, version: u32) -> Self {
         Self {
             path: path.to_owned(),
             room: 0,
-            has_records,
+            version,
         }
     }
 
-    /// Whether anything may follow the file's content.
-    pub(crate) fn has_records(&self) -> bool {
-        self.has_records
+    /// Atomically replaces the content and the records. `encode` returns the content for a format version.
+    pub(crate) fn replace<E: From<ReplaceError>>(
+        &mut self,
+        encode: impl Fn(u32) -> Result<Vec<u8>, E>,
+    ) -> Result<(), E> {
+        let content = encode(JOURNAL_VERSION)?;
+        if content.len() < MIN_CONTENT_BYTES {
+            return Ok(self.write(&encode(PLAIN_VERSION)?, PLAIN_VERSION)?);
+        }
+        self.write(&content, JOURNAL_VERSION)?;
+        self.room = content.len();
+        Ok(())
     }
 
-    /// Atomically replaces the content and the records.
-    pub(crate) fn replace(&mut self, content: &[u8]) -> Result<(), ReplaceError> {
-        self.room = 0;
+    /// Like [`Journal::replace`], but leaves a file that release 0.1.0 can read. Does nothing if it already can.
+    pub(crate) fn compact<E: From<ReplaceError>>(
+        &mut self,
+        encode: impl Fn(u32) -> Result<Vec<u8>, E>,
+    ) -> Result<(), E> {
+        if self.version != PLAIN_VERSION {
+            self.write(&encode(PLAIN_VERSION)?, PLAIN_VERSION)?;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, content: &[u8], version: u32) -> Result<(), ReplaceError> {
+        // After an error, the file may have either version.
+        (self.room, self.version) = (0, JOURNAL_VERSION);
         state_file::replace(&self.path, content)?;
-        self.has_records = false;
-        if content.len() >= MIN_CONTENT_BYTES {
-            self.room = content.len();
-        }
+        self.version = version;
         Ok(())
     }
 
@@ -72,7 +98,6 @@ impl Journal {
         let Some(room) = room.checked_sub(record.len()) else {
             return false;
         };
-        self.has_records = true;
         let written = OpenOptions::new()
             .append(true)
             .open(&self.path)
@@ -128,15 +153,21 @@ mod tests {
     fn torn_last_record_is_ignored_and_earlier_damage_is_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
-        let mut journal = Journal::new(&path, false);
-        journal.replace(b"small").unwrap();
+        let mut journal = Journal::new(&path, PLAIN_VERSION);
+        let content =
+            |length| move |version| Ok::<_, ReplaceError>(vec![u8::try_from(version).unwrap(); length]);
+        journal.replace(content(5)).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), [1; 5]);
         assert!(!journal.append(b"one"));
-        journal.replace(&vec![b'x'; MIN_CONTENT_BYTES]).unwrap();
+        journal.replace(content(MIN_CONTENT_BYTES)).unwrap();
         assert!(journal.append(b"one") && journal.append(b"two"));
         assert!(!journal.append(&vec![0; MIN_CONTENT_BYTES]) && !journal.append(b"three"));
 
         let file = std::fs::read(&path).unwrap();
+        journal.compact(content(MIN_CONTENT_BYTES)).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), [1; MIN_CONTENT_BYTES]);
         let (content, tail) = file.split_at(MIN_CONTENT_BYTES);
+        assert_eq!(content, [2; MIN_CONTENT_BYTES]);
         assert_eq!(records(content, tail).unwrap(), [b"one", b"two"]);
         let first = tail.len() / 2;
         for at in 0..first {

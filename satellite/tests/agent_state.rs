@@ -176,11 +176,11 @@ fn file_from_a_newer_release_is_left_unchanged() {
     let path = directory.path().join("desired");
     accept(&mut Store::load(&path).unwrap(), desired(10));
     let mut bytes = fs::read(&path).unwrap();
-    bytes[8] = 2;
+    bytes[8] = 3;
     fs::write(&path, &bytes).unwrap();
     assert!(matches!(
         Store::load(&path),
-        Err(StoreError::Newer { version: 2, .. })
+        Err(StoreError::Newer { version: 3, .. })
     ));
     assert_eq!(fs::read(&path).unwrap(), bytes);
 }
@@ -471,7 +471,7 @@ fn inventory_remembers_created_replicas() {
     for (content, newer) in [
         ("{", false),
         ("{\"version\":1}", false),
-        ("{\"version\":2}", true),
+        ("{\"version\":3}", true),
     ] {
         fs::write(&path, content).unwrap();
         let error = Inventory::load(&path).unwrap_err();

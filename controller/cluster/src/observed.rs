@@ -1,7 +1,7 @@
 //! Observed state: the heartbeats, free space and progress that satellites report. Only the leader keeps it,
 //! in memory. A new leader receives it again within seconds.
 //!
-//! A node's newest report replaces all earlier ones, and [`Observed::take_changes`] lists what differs. Readers
+//! A node's newest report replaces all earlier ones, and wakes the reconciler if any state differs. Readers
 //! take a cheap [`Observations`] snapshot and join it with catalogue rows. Reports are never written to the
 //! catalogue directly.
 
@@ -25,7 +25,6 @@ use stor_replication::volume_row::VolumeRow;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-pub use self::changes::ReportChanges;
 use self::duplicates::{Conflict, Duplicates};
 pub use self::report::NodeReport;
 pub use self::shared_map::SharedMap;
@@ -228,8 +227,6 @@ impl Observations {
 #[derive(Debug)]
 pub struct Observed {
     nodes: Mutex<Reports>,
-    /// The changes that the reconciler has not taken yet.
-    pending: Mutex<ReportChanges>,
     unregistered: Mutex<BTreeMap<String, Instant>>,
     /// Machines that run with the identity of another machine.
     pub(crate) duplicates: Duplicates,
@@ -242,7 +239,6 @@ impl Default for Observed {
     fn default() -> Self {
         Self {
             nodes: Mutex::default(),
-            pending: Mutex::default(),
             unregistered: Mutex::default(),
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
@@ -257,17 +253,9 @@ impl Observed {
     pub fn record(&self, node: &str, report: impl Into<Arc<NodeReport>>) {
         let report = report.into();
         let earlier = Arc::make_mut(&mut self.lock()).insert(node.to_owned(), Arc::clone(&report));
-        let changes = ReportChanges::between(node, earlier.as_deref(), &report);
-        if !changes.is_empty() {
-            self.pending().merge(changes);
+        if changes::state_differs(earlier.as_deref(), &report) {
             self.changes.send_modify(|n| *n = n.wrapping_add(1));
         }
-    }
-
-    /// Returns the changes since the previous call. A snapshot that is taken afterwards includes them. Only the
-    /// reconciler may call this.
-    pub fn take_changes(&self) -> ReportChanges {
-        std::mem::take(&mut self.pending())
     }
 
     /// Records that an unregistered node has dialled.
@@ -319,13 +307,9 @@ impl Observed {
         observations
     }
 
-    /// A counter that changes with every report that changes any state; see [`ReportChanges`].
+    /// A counter that changes with every report that changes any state.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
-    }
-
-    fn pending(&self) -> MutexGuard<'_, ReportChanges> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Reports> {

@@ -22,10 +22,7 @@ use crate::pool::lvm::{Device, ThinSpec};
 use crate::pool::write_cache_id::WriteCache;
 use crate::pool::{Kind, PoolSpec};
 use crate::state_file::{self, ReplaceError, StateFileError};
-use crate::state_journal::{self, Journal};
-
-/// The newest file format version that this binary can read.
-const VERSION: u32 = 1;
+use crate::state_journal::{self, JOURNAL_VERSION, Journal, PLAIN_VERSION};
 
 /// A pool as recorded when it was first used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -130,19 +127,19 @@ impl Content {
         }
     }
 
-    /// Returns the content with its records applied, and whether there are any.
-    fn read(path: &Path) -> Result<Option<(Self, bool)>, StateFileError> {
+    /// Returns the content with its records applied.
+    fn read(path: &Path) -> Result<Option<Self>, StateFileError> {
         let Some(file) = state_file::read(path)? else {
             return Ok(None);
         };
         // A record starts with a zero byte, and JSON has none.
         let (text, tail) = file.split_at(file.iter().position(|byte| *byte == 0).unwrap_or(file.len()));
-        let mut content: Self = state_file::parse_record(text, VERSION)?;
+        let mut content: Self = state_file::parse_record(text, JOURNAL_VERSION)?;
         let damaged = || StateFileError::Corrupt(serde::de::Error::custom("a journal record is damaged"));
         for record in state_journal::records(text, tail).ok_or_else(damaged)? {
             content.apply(&serde_json::from_slice(record).map_err(StateFileError::Corrupt)?);
         }
-        Ok(Some((content, !tail.is_empty())))
+        Ok(Some(content))
     }
 }
 
@@ -167,7 +164,7 @@ pub enum InventoryError {
         source: serde_json::Error,
     },
     /// The file was written by a newer release.
-    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {JOURNAL_VERSION}: install \
          the newer release", path.display())]
     Newer {
         /// The inventory file.
@@ -193,17 +190,17 @@ impl Inventory {
     pub fn load(path: &Path) -> Result<Self, InventoryError> {
         let path = path.to_owned();
         let empty = Content {
-            version: VERSION,
+            version: PLAIN_VERSION,
             pools: BTreeMap::new(),
             created: BTreeSet::new(),
         };
-        let (content, has_records) = match Content::read(&path) {
-            Ok(found) => found.unwrap_or((empty, false)),
+        let content = match Content::read(&path) {
+            Ok(found) => found.unwrap_or(empty),
             Err(StateFileError::Read(source)) => return Err(InventoryError::Read { path, source }),
             Err(StateFileError::Corrupt(source)) => return Err(InventoryError::Corrupt { path, source }),
             Err(StateFileError::Newer(version)) => return Err(InventoryError::Newer { path, version }),
         };
-        let journal = Journal::new(&path, has_records);
+        let journal = Journal::new(&path, content.version);
         Ok(Self {
             path,
             content,
@@ -310,7 +307,9 @@ impl Inventory {
         }
         replicas.retain(|key, is_created| self.content.created.contains(key) != *is_created);
         let record = Record::from_iter(replicas);
-        if pools == self.content.pools && (record.is_empty() || self.journal.append(&self.encode(&record)?)) {
+        if pools == self.content.pools
+            && (record.is_empty() || self.journal.append(&encode(&self.path, &record)?))
+        {
             self.content.apply(&record);
             return Ok(());
         }
@@ -319,25 +318,38 @@ impl Inventory {
             ..self.content.clone()
         };
         content.apply(&record);
-        self.journal.replace(&self.encode(&content)?)?;
+        self.journal.replace(|version| {
+            encode(
+                &self.path,
+                &Content {
+                    version,
+                    ..content.clone()
+                },
+            )
+        })?;
         self.content = content;
         Ok(())
     }
 
     /// Rewrites the file without journal records, which release 0.1.0 cannot read.
     pub fn compact(&mut self) -> Result<(), InventoryError> {
-        if self.journal.has_records() {
-            self.journal.replace(&self.encode(&self.content)?)?;
-        }
-        Ok(())
-    }
-
-    fn encode(&self, value: &impl Serialize) -> Result<Vec<u8>, InventoryError> {
-        serde_json::to_vec(value).map_err(|source| InventoryError::Corrupt {
-            path: self.path.clone(),
-            source,
+        self.journal.compact(|version| {
+            encode(
+                &self.path,
+                &Content {
+                    version,
+                    ..self.content.clone()
+                },
+            )
         })
     }
+}
+
+fn encode(path: &Path, value: &impl Serialize) -> Result<Vec<u8>, InventoryError> {
+    serde_json::to_vec(value).map_err(|source| InventoryError::Corrupt {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// A change to the inventory.

@@ -39,10 +39,9 @@ use super::retained;
 use super::stale::merge_older;
 use crate::desired::volume_row::{RowError, volume_id};
 use crate::state_file::ReplaceError;
-use crate::state_journal::{self, Journal};
+use crate::state_journal::{self, JOURNAL_VERSION, Journal, PLAIN_VERSION};
 
 const MAGIC: &[u8; 8] = b"STORDSRD";
-const VERSION: u32 = 1;
 const HEADER_LEN: usize = 64;
 const CHECKSUM_OFFSET: usize = 32;
 
@@ -58,7 +57,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The file was written by a newer release.
-    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {JOURNAL_VERSION}: install \
          the newer release", path.display())]
     Newer {
         /// The desired state file.
@@ -108,7 +107,7 @@ impl Store {
     /// desired state, and nothing is stopped or deleted until they do.
     pub fn load(path: &Path) -> Result<Self, StoreError> {
         let mut store = Self {
-            journal: Journal::new(path, false),
+            journal: Journal::new(path, PLAIN_VERSION),
             is_current: false,
             highest: 0,
             message: None,
@@ -125,8 +124,8 @@ impl Store {
             }
         };
         match decode(&bytes) {
-            Ok((highest, message, desired, has_records)) => {
-                store.journal = Journal::new(path, has_records);
+            Ok((highest, message, desired, version)) => {
+                store.journal = Journal::new(path, version);
                 store.highest = highest;
                 store.message = Some(message);
                 store.desired = Some(desired);
@@ -206,8 +205,7 @@ impl Store {
         if self.message.as_ref() != Some(&state) || highest != self.highest {
             before_save(&accepted)?;
             self.journal
-                .replace(&encode(highest, &message))
-                .map_err(StoreError::from)?;
+                .replace::<StoreError>(|version| Ok(encode(version, highest, &message)))?;
         }
         self.is_current = !stale && message.retained.is_none();
         self.highest = highest;
@@ -242,7 +240,7 @@ impl Store {
             let mut next = message.clone();
             next.apply(delta).ok()?;
             self.journal
-                .replace(&encode(changed.revision, &next.to_message()))
+                .replace::<StoreError>(|version| Ok(encode(version, changed.revision, &next.to_message())))
                 .ok()?;
         }
         message.apply(delta).ok()?;
@@ -253,11 +251,11 @@ impl Store {
 
     /// Rewrites the file without journal records, which release 0.1.0 cannot read.
     pub fn compact(&mut self) -> Result<(), StoreError> {
-        if let Some(message) = self.message.as_ref().filter(|_| self.journal.has_records()) {
-            self.journal
-                .replace(&encode(self.highest, &message.to_message()))?;
-        }
-        Ok(())
+        let Some(message) = &self.message else {
+            return Ok(());
+        };
+        self.journal
+            .compact(|version| Ok(encode(version, self.highest, &message.to_message())))
     }
 
     /// Whether the message belongs to a different timeline than the previous one.
@@ -285,11 +283,11 @@ impl Store {
     }
 }
 
-fn encode(highest: u64, message: &proto::Desired) -> Vec<u8> {
+fn encode(version: u32, highest: u64, message: &proto::Desired) -> Vec<u8> {
     let message = message.encode_to_vec();
     let mut bytes = Vec::with_capacity(HEADER_LEN + message.len());
     bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
+    bytes.extend_from_slice(&version.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
     bytes.extend_from_slice(&highest.to_le_bytes());
     bytes.extend_from_slice(&(message.len() as u64).to_le_bytes());
@@ -312,8 +310,8 @@ enum Undecodable {
     Corrupt(&'static str),
 }
 
-/// Returns the highest revision, the stored and the effective state, and whether the file has journal records.
-fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, bool), Undecodable> {
+/// Returns the highest revision, the stored and the effective state, and the format version.
+fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, u32), Undecodable> {
     use Undecodable::{Corrupt, Newer};
     let (header, rest) = bytes
         .split_at_checked(HEADER_LEN)
@@ -332,7 +330,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, bool), Undecodabl
     let version = field(8)
         .and_then(|word| u32::try_from(word & 0xffff_ffff).ok())
         .unwrap_or(0);
-    if version > VERSION {
+    if version > JOURNAL_VERSION {
         return Err(Newer(version));
     }
     let (message, tail) = field(24)
@@ -353,7 +351,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, bool), Undecodabl
     }
     let desired = Desired::try_from(retained::merged(&state.to_message()));
     let desired = desired.map_err(|_| Corrupt("the message is invalid"))?;
-    Ok((highest, state, desired, !tail.is_empty()))
+    Ok((highest, state, desired, version))
 }
 
 fn quarantine(path: &Path) -> Result<PathBuf, StoreError> {

@@ -106,7 +106,13 @@ impl DesiredUpdates {
         changes: DesiredChanges,
     ) -> Result<Option<BTreeSet<String>>, sqlx::Error> {
         let is_incremental = self.features.contains(Features::DELTAS) && !changes.all;
-        let Some(sent) = self.sent.as_ref().filter(|_| is_incremental) else {
+        // A state that ends `keep` must have every volume, also one whose change is not in `changes` yet. The
+        // satellite stops whatever it lacks.
+        let Some(sent) = self
+            .sent
+            .as_ref()
+            .filter(|sent| is_incremental && !sent.node().keep)
+        else {
             return Ok(None);
         };
         let peers = Vec::from_iter(self.peers.clone());
