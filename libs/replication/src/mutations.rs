@@ -240,6 +240,8 @@ mod list {
         LeavesAtOnce "G2" "a planned removal proceeds although a remaining replica is offline or lost writes";
         TooSmallJoins "G3" "a replica smaller than the volume is resynced";
         GrownIsClean "G3" "the added range is not marked in the out-of-sync maps";
+        WindowIgnoresClients "G4" "the resync window does not shrink under client load";
+        SlotNotNeeded "G5" "a resync copies without a slot of the target's node";
         StopOpen "H1" "a stopping engine accepts new requests";
         StopTooEarly "H2" "a stopping engine does not wait for requests in flight";
         StopUnflushed "H3" "a shutdown declares all regions clean before its flush completes";

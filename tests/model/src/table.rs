@@ -71,6 +71,16 @@ pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
         "The model has exactly one block",
     ),
     (
+        "G4",
+        "the resync window follows the load",
+        "The window only limits the rate of a resync, and the model has no time",
+    ),
+    (
+        "G5",
+        "a node limits its resyncs",
+        "The limit only delays a resync, and the model has one volume",
+    ),
+    (
         "H4",
         "the next primary is one of the secondaries",
         "The catalogue chooses the node for the next epoch, and the choice does not affect the model. The \

@@ -117,17 +117,20 @@ fn replica_is_slow_while_its_writes_lag_behind_another() {
 /// Runs while `A` rejects every write for lack of space. Returns the ranges and data that were written to
 /// `B`.
 fn resync_from_full_replica(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Option<u64>)> {
+    let is_handled_here = |sent: &super::bench::Sent| match sent.header.kind {
+        Kind::Write | Kind::Zero => true,
+        kind => kind == Kind::Extents && sent.replica == B,
+    };
     let mut received = Vec::new();
     for _ in 0..millis / 10 {
-        rig.run_if(10, |sent| !matches!(sent.header.kind, Kind::Write | Kind::Zero));
-        while let Some(at) = rig
-            .sent
-            .iter()
-            .position(|sent| matches!(sent.header.kind, Kind::Write | Kind::Zero))
-        {
+        rig.run_if(10, |sent| !is_handled_here(sent));
+        while let Some(at) = rig.sent.iter().position(is_handled_here) {
             let sent = rig.sent.remove(at).unwrap();
             if sent.replica == A {
                 rig.reject(&sent, Status::NoSpace);
+            } else if sent.header.kind == Kind::Extents {
+                // `B` reports no holes, because it has the write that `A` rejected.
+                rig.respond_with(&sent, Status::Ok, stor_replication::body::Body::None);
             } else {
                 let data = if let stor_replication::body::Body::Data(data) = sent.body {
                     Some(data)

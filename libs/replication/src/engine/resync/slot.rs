@@ -46,7 +46,7 @@ impl<P: Payload> Engine<P> {
             };
             self.send(now, target, message, Purpose::ResyncSlot, out);
         }
-        now < slot.valid_until
+        now < slot.valid_until || mutation!(SlotNotNeeded)
     }
 
     /// Handles the response to a slot request. `position` is zero if the slot is granted.

@@ -66,7 +66,7 @@ impl Window {
             self.stale -= 1;
             return;
         }
-        let floor = if end.client_requests != start.client_requests {
+        let floor = if end.client_requests != start.client_requests && !mutation!(WindowIgnoresClients) {
             MIN_JOBS
         } else if end.at.since(start.at) > TARGET_LATENCY {
             INITIAL_JOBS
