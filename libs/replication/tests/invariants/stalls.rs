@@ -117,7 +117,7 @@ fn replica_is_slow_while_its_writes_lag_behind_another() {
 /// Runs while `A` rejects every write for lack of space. Returns the ranges and data that were written to
 /// `B`.
 fn resync_from_full_replica(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Option<u64>)> {
-    let is_handled_here = |sent: &super::bench::Sent| match sent.header.kind {
+    let is_handled_here = |sent: &Sent| match sent.header.kind {
         Kind::Write | Kind::Zero => true,
         kind => kind == Kind::Extents && sent.replica == B,
     };
