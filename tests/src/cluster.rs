@@ -231,7 +231,15 @@ impl Cluster {
                 });
             Ok(set_up == Some(STORAGE.len() + 1))
         })?;
-        self.wait_healthy()
+        self.wait_healthy()?;
+        // A pool that its node has not reported yet is healthy, but gets no replicas.
+        wait::until(wait::LONG, "every pool is reported", || {
+            let pools = STORAGE.map(|node| self.run(self.client.pool(POOL, node)));
+            Ok(pools
+                .iter()
+                .flatten()
+                .all(|pool| pool.state != stor_api::objects::PoolState::Pending))
+        })
     }
 
     /// The controllers that the cluster started with.
