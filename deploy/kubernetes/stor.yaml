@@ -18,7 +18,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 ---
 # Permissions for the Kubernetes CSI sidecars. Stor's own processes do not call the Kubernetes API.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -75,7 +75,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -94,7 +94,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -108,7 +108,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -125,7 +125,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -140,7 +140,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -156,7 +156,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -172,7 +172,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -188,7 +188,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -203,7 +203,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 driver: csi.stor.dev
 deletionPolicy: Delete
 ---
@@ -215,7 +215,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   replicas: 2
   selector:
@@ -228,7 +228,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/component: controller
     spec:
       serviceAccountName: stor-controller
@@ -253,7 +253,7 @@ spec:
                     app.kubernetes.io/component: controller
       containers:
         - name: driver
-          image: registry.example.com/stor:0.1.0
+          image: registry.example.com/stor:0.2.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, controller]
           env:
@@ -320,7 +320,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   attachRequired: true
   podInfoOnMount: false
@@ -337,7 +337,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selector:
     matchLabels:
@@ -351,7 +351,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
@@ -373,7 +373,7 @@ spec:
                   - {key: kubernetes.io/arch, operator: In, values: ["amd64","arm64"]}
       containers:
         - name: satellite
-          image: registry.example.com/stor:0.1.0
+          image: registry.example.com/stor:0.2.0
           imagePullPolicy: IfNotPresent
           command:
             - stor-satellite
@@ -408,7 +408,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
             - {name: secret, mountPath: /etc/stor, readOnly: true}
         - name: driver
-          image: registry.example.com/stor:0.1.0
+          image: registry.example.com/stor:0.2.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, node]
           env:
@@ -459,7 +459,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   hard: {pods: 100k}
   scopeSelector:
