@@ -62,9 +62,8 @@ pub enum BuildError {
     },
     /// No process can be started in the engines' cgroup.
     #[error(
-        "cannot run engines in cgroup {}: {source}; if this machine uses cgroup v1 \
-         (/sys/fs/cgroup/cgroup.controllers does not exist), omit --control-group, but restarting this container \
-         will then cause I/O errors on attached volumes",
+        "cannot run engines in cgroup {}: {source}; make it writable, or omit --control-group, but restarting this \
+         container will then cause I/O errors on attached volumes",
         path.display()
     )]
     ControlGroup {
@@ -174,7 +173,7 @@ impl Builds {
             path: program.to_owned(),
             is_own: true,
             has_test_id,
-            control_group,
+            control_group: control_group.and_then(control_group::usable),
             _in_memory: None,
         };
         if let Some(path) = own.control_group.clone() {

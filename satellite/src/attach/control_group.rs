@@ -5,16 +5,34 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// `CGROUP2_SUPER_MAGIC`.
 const CGROUP_V2: u32 = 0x6367_7270;
 
+/// Returns the group if it is in a cgroup v2 file system. Release 0.1.0 started with any path, so another one
+/// only causes a warning.
+pub(super) fn usable(group: PathBuf) -> Option<PathBuf> {
+    if is_cgroup_v2(&group) {
+        return Some(group);
+    }
+    tracing::warn!(
+        group = %group.display(),
+        "ignoring --control-group, which is not in a cgroup v2 file system; restarting this container will cause \
+         I/O errors on attached volumes"
+    );
+    None
+}
+
+fn is_cgroup_v2(group: &Path) -> bool {
+    let file_system = group.ancestors().find_map(|path| rustix::fs::statfs(path).ok());
+    file_system.is_some_and(|found| u32::try_from(found.f_type) == Ok(CGROUP_V2))
+}
+
 /// Opens the group's `cgroup.procs`. Creates the group if necessary, because anyone may remove an empty one.
 pub(super) fn open(group: &Path) -> io::Result<File> {
     // On any other file system, the directory could be created but would protect nothing.
-    let file_system = group.ancestors().find_map(|path| rustix::fs::statfs(path).ok());
-    if file_system.is_none_or(|found| u32::try_from(found.f_type) != Ok(CGROUP_V2)) {
+    if !is_cgroup_v2(group) {
         return Err(io::Error::other("the path is not in a cgroup v2 file system"));
     }
     fs::create_dir_all(group)?;
@@ -30,6 +48,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for group in [dir.path().to_owned(), dir.path().join("stor/engines")] {
             assert!(open(&group).unwrap_err().to_string().contains("cgroup v2"));
+            assert_eq!(usable(group), None);
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -367,12 +367,13 @@ impl VolumeTask {
         }
     }
 
-    /// Holds a connection of the old engine until the next one starts.
+    /// Holds a connection of the old engine until the next one starts. An engine that was paused can hand over
+    /// after the change was abandoned.
     pub(super) fn hold_client(&mut self, connection: NbdConnection, socket: Option<OwnedFd>) {
         let (Some(running), Some(socket)) = (&self.running, socket) else {
             return;
         };
-        if self.change.is_switching() && self.change.clients.len() < MAX_HELD_CLIENTS {
+        if self.change.clients.len() < MAX_HELD_CLIENTS {
             self.change.clients.push((connection, socket));
             self.change.clients_epoch = running.forwards.is_none().then_some(running.epoch);
         }
