@@ -6,8 +6,7 @@ use tonic::Status;
 
 use crate::volume_capability::Access;
 
-/// The smallest device that `mkfs.xfs` accepts.
-const MIN_XFS_BYTES: i64 = 300 << 20;
+const MIN_XFS_BYTES: i64 = stor_host::fs_tools::MIN_XFS_BYTES as i64;
 
 /// Raises the required size to the minimum of the file system. A copy of a volume that was rounded up is
 /// rounded up too, but it needs no `mkfs` and so may stay below a lower limit.

@@ -9,9 +9,10 @@ use std::path::Path;
 use std::process::Output;
 
 use rustix::io::Errno;
+use stor_host::fs_tools::MAX_OUTPUT_BYTES;
 use tonic::Status;
 
-use super::filesystem::{MAX_OUTPUT_BYTES, run};
+use super::filesystem::run;
 
 /// Builds the error that reports the corruption and tells the administrator how to repair it.
 pub(super) fn corruption_error(device: &Path, program: &str, cause: &dyn Display, output: &str) -> Status {

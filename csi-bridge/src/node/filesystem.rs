@@ -12,6 +12,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use stor_host::fs_tools::{Mkfs, output_tail};
 use tokio::process::Command;
 use tonic::Status;
 
@@ -20,8 +21,6 @@ use super::corruption;
 /// Timeout for online expansion. It is longer than an expansion takes on a responsive volume; Kubernetes
 /// retries the call before it expires.
 const GROW_TIMEOUT: Duration = Duration::from_mins(30);
-/// Maximum number of bytes of a tool's output to include in a message.
-pub(super) const MAX_OUTPUT_BYTES: usize = 400;
 /// Number of bytes to read from the start of a device to identify its file system.
 const HEADER_BYTES: usize = 4096;
 
@@ -128,24 +127,6 @@ pub(super) async fn run(
     Err(reason)
 }
 
-/// Returns the end of a program's output, which is where it explains a failure. A usage text after the
-/// explanation is left out.
-fn output_tail(output: &Output) -> String {
-    let text = format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let cause = text.split_once("Usage:").map(|(cause, _)| cause.trim());
-    let cause = cause.filter(|cause| !cause.is_empty()).unwrap_or(&text);
-    let text: Vec<&str> = cause.split_whitespace().collect();
-    let text = text.join(" ");
-    let from = text.len().saturating_sub(MAX_OUTPUT_BYTES);
-    text.get(text.ceil_char_boundary(from)..)
-        .unwrap_or_default()
-        .to_owned()
-}
-
 /// Like [`run`], and fails with the program's explanation unless it succeeds.
 pub(super) async fn run_checked(
     program: &str,
@@ -165,25 +146,21 @@ pub(super) async fn run_checked(
     )))
 }
 
-/// Creates a file system, regardless of the device's contents. The whole device reads as zeroes, so the
-/// initial discard is skipped.
+/// Creates a file system, regardless of the device's contents.
 pub(super) async fn create(
     device: &Path,
     kind: &str,
     options: &str,
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
-    let (program, default_args): (_, &[&str]) = match kind {
-        "xfs" => ("mkfs.xfs", &["-q", "-f", "-K"]),
-        // Reserve no blocks for root: a data volume does not hold the system's own files.
-        _ => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "nodiscard"]),
-    };
-    let arguments: Vec<&str> = default_args
+    let mkfs = Mkfs::of(kind).unwrap_or(Mkfs::EXT4);
+    let arguments: Vec<&str> = mkfs
+        .arguments
         .iter()
         .copied()
         .chain(options.split_whitespace())
         .collect();
-    run_checked(program, &arguments, device, stop).await
+    run_checked(mkfs.program, &arguments, device, stop).await
 }
 
 /// Repairs what can be repaired without data loss. A file system that is about to be expanded (`grow`) gets a

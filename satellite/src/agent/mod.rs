@@ -230,6 +230,7 @@ pub async fn run(
     };
     let context = Context {
         handovers: Arc::default(),
+        device_use: Arc::default(),
         node: options.node.clone(),
         paths: paths.clone(),
         builds,

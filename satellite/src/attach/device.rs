@@ -4,8 +4,9 @@
 //! Every call blocks, possibly for a long time (a loop device is detached only after its outstanding writes
 //! have completed), so the calls run on blocking threads.
 
+use std::fs::{self, File};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stor_device::blockdev::Claim;
@@ -27,6 +28,35 @@ pub enum DeviceError {
     /// The device cannot be resized, so a retry is pointless.
     #[error("{0}")]
     NotResizable(String),
+}
+
+pub(super) fn failed(action: &str, path: &Path, error: impl std::fmt::Display) -> DeviceError {
+    DeviceError::Failed(format!("cannot {action} {}: {error}", path.display()))
+}
+
+/// The owner of the directory entry at which a volume's link belongs.
+pub(super) enum Owner {
+    Absent,
+    /// A link to the volume's device, or to a device without any backing.
+    Us,
+    /// Anything else, with a description.
+    Other(String),
+}
+
+/// The symbolic link `drbd/by-res/NAME/0` of a volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DrbdLink {
+    /// The path of the link.
+    pub path: PathBuf,
+    /// The device node that it points to.
+    pub device: PathBuf,
+}
+
+impl DrbdLink {
+    /// Whether the link exists with this target.
+    pub(super) fn exists(&self) -> bool {
+        fs::read_link(&self.path).is_ok_and(|target| target == self.device)
+    }
 }
 
 /// The parts of a volume's device that exist in the kernel.
@@ -136,7 +166,14 @@ pub trait Devices: Send + Sync + std::fmt::Debug {
     /// Claims the volume's nbd or ublk device, if there is one.
     fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError>;
 
-    /// Removes the symbolic link, the device and the mount.
+    /// Opens the volume's block device for reading. Also returns the path of its node, which refers to this
+    /// volume as long as the file is open.
+    fn open(&self, volume: VolumeId) -> Result<(PathBuf, File), DeviceError>;
+
+    /// Makes `name` the only DRBD link to the volume's device, or removes the link. Idempotent.
+    fn set_drbd_link(&self, volume: VolumeId, name: Option<&str>) -> Result<Option<DrbdLink>, DeviceError>;
+
+    /// Removes the symbolic links, the device and the mount.
     fn take_down(&self, volume: VolumeId, name: &str, mode: Teardown) -> Result<(), DeviceError>;
 
     /// Returns the volumes that have a device or a mount point on this node.

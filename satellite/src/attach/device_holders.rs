@@ -15,13 +15,18 @@ const MAX_LISTED_USERS: usize = 4;
 
 /// Claims the device with the kernel name `name` and the device node `path`.
 pub(super) fn claim(name: &str, path: &Path) -> Result<Claim, DeviceError> {
-    let busy = || DeviceError::Busy(users(name, path));
-    if !processes(name).is_empty() {
-        return Err(busy());
-    }
+    ensure_not_open(name, path)?;
     let claimed = blockdev::claim(path)
         .map_err(|error| DeviceError::Failed(format!("cannot claim {}: {error}", path.display())))?;
-    claimed.ok_or_else(busy)
+    claimed.ok_or_else(|| DeviceError::Busy(users(name, path)))
+}
+
+/// Fails if another process has the device open. A claim alone would not notice an open without `O_EXCL`.
+pub(super) fn ensure_not_open(name: &str, path: &Path) -> Result<(), DeviceError> {
+    if processes(name).is_empty() {
+        return Ok(());
+    }
+    Err(DeviceError::Busy(users(name, path)))
 }
 
 /// Takes the claim that a graceful teardown requires. A forced teardown needs none.
@@ -30,9 +35,7 @@ pub(super) fn take_claim(mode: &mut Teardown, name: &str, path: &Path) -> Result
         return Ok(None);
     };
     // A process that opened the device after it was claimed may have written to it, or still may.
-    if !processes(name).is_empty() {
-        return Err(DeviceError::Busy(users(name, path)));
-    }
+    ensure_not_open(name, path)?;
     let missing = || DeviceError::Failed(format!("{} has not been flushed", path.display()));
     claim.take().ok_or_else(missing).map(Some)
 }
@@ -66,10 +69,10 @@ pub(super) fn users(name: &str, path: &Path) -> String {
 }
 
 /// The sysfs directory that lists the block devices, excluding partitions.
-const SYS_BLOCK: &str = "/sys/block";
+pub(super) const SYS_BLOCK: &str = "/sys/block";
 
 /// Returns the sysfs directories of a device and its partitions.
-fn with_partitions(blocks: &Path, name: &str) -> Vec<PathBuf> {
+pub(super) fn with_partitions(blocks: &Path, name: &str) -> Vec<PathBuf> {
     let device = blocks.join(name);
     let inside = fs::read_dir(&device).into_iter().flatten().flatten();
     let mut all: Vec<_> = inside.map(|entry| entry.path()).collect();
@@ -80,7 +83,7 @@ fn with_partitions(blocks: &Path, name: &str) -> Vec<PathBuf> {
 
 /// Returns the `major:minor` numbers of a device and its partitions. The set is empty if the device no longer
 /// exists.
-fn numbers(blocks: &Path, name: &str) -> BTreeSet<String> {
+pub(super) fn numbers(blocks: &Path, name: &str) -> BTreeSet<String> {
     let number = |device: PathBuf| fs::read_to_string(device.join("dev")).ok();
     let numbers = with_partitions(blocks, name).into_iter().filter_map(number);
     numbers.map(|text| text.trim().to_owned()).collect()
@@ -107,19 +110,21 @@ fn processes(name: &str) -> Vec<String> {
         .collect()
 }
 
-/// Whether an open file is a block device with one of these numbers. Uses only cached attributes, because the
-/// file system may be unresponsive.
 fn is_device(open: &Path, numbers: &BTreeSet<String>) -> bool {
+    matches!(block_number(open), Ok(Some(number)) if numbers.contains(&number))
+}
+
+/// Returns the `major:minor` number of an open file if it is a block device. Uses only cached attributes,
+/// because the file system may be unresponsive.
+pub(super) fn block_number(open: &Path) -> rustix::io::Result<Option<String>> {
     let found = rustix::fs::statx(
         rustix::fs::CWD,
         open,
         rustix::fs::AtFlags::STATX_DONT_SYNC,
         rustix::fs::StatxFlags::TYPE,
-    );
-    found.is_ok_and(|found| {
-        rustix::fs::FileType::from_raw_mode(found.stx_mode.into()).is_block_device()
-            && numbers.contains(&format!("{}:{}", found.stx_rdev_major, found.stx_rdev_minor))
-    })
+    )?;
+    let is_block = rustix::fs::FileType::from_raw_mode(found.stx_mode.into()).is_block_device();
+    Ok(is_block.then(|| format!("{}:{}", found.stx_rdev_major, found.stx_rdev_minor)))
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@
 //! /dev/nbdN                            nbd transport, see [`super::nbd`]
 //! /dev/ublkbN                          ublk transport, see [`super::ublk`]
 //! DEVICE_DIR/<name>                    symbolic link to one of these devices
+//! DEVICE_DIR/../drbd/by-res/<name>/0   optional second link, see [`super::drbd_link`]
 //! ```
 //!
 //! A link is replaced or removed only if it certainly belongs to the volume: it points to a device that is
 //! backed by the volume's file or engine, or to a device with no backing at all.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
@@ -28,8 +29,11 @@ use uuid::Uuid;
 
 use tokio::sync::broadcast;
 
-use super::device::{Connected, DeviceError, DeviceSpec, Devices, ExistingDevice, Teardown};
-use super::device_holders::users;
+use super::device::{
+    Connected, DeviceError, DeviceSpec, Devices, DrbdLink, ExistingDevice, Owner, Teardown, failed,
+};
+use super::device_holders::{ensure_not_open, users};
+use super::drbd_link::{self, DrbdLinks};
 use super::nbd::NbdDevices;
 use super::ublk::UblkDevices;
 use crate::desired::TransportKind;
@@ -45,10 +49,7 @@ pub struct KernelDevices {
     directory: PathBuf,
     nbd: NbdDevices,
     ublk: UblkDevices,
-}
-
-fn failed(action: &str, path: &Path, error: impl std::fmt::Display) -> DeviceError {
-    DeviceError::Failed(format!("cannot {action} {}: {error}", path.display()))
+    drbd: DrbdLinks,
 }
 
 impl KernelDevices {
@@ -57,6 +58,7 @@ impl KernelDevices {
         Self {
             nbd: NbdDevices::new(paths.clone()),
             ublk: UblkDevices::new(paths.clone()),
+            drbd: DrbdLinks::new(paths.clone(), &directory),
             paths,
             directory,
         }
@@ -73,6 +75,11 @@ impl KernelDevices {
         }
         let found = self.loops(volume)?.into_iter().next();
         Ok(found.map(|device| (device.path, false)))
+    }
+
+    fn require_device(&self, volume: VolumeId) -> Result<PathBuf, DeviceError> {
+        let missing = || DeviceError::Failed("the volume's device has disappeared".to_owned());
+        self.device(volume)?.map(|(path, _)| path).ok_or_else(missing)
     }
 
     /// Returns the volume's current or future mount point. A mount created by an earlier release keeps its
@@ -168,6 +175,7 @@ impl KernelDevices {
     /// Removes all links to the given removed devices. Links are matched by target, because the volume's name
     /// may be unknown.
     fn unlink_all(&self, devices: &[PathBuf]) -> Result<(), DeviceError> {
+        self.drbd.remove_by_target(devices)?;
         let entries = match fs::read_dir(&self.directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -185,7 +193,7 @@ impl KernelDevices {
         Ok(())
     }
 
-    fn owner(&self, volume: VolumeId, link: &Path) -> Result<Owner, DeviceError> {
+    pub(super) fn owner(&self, volume: VolumeId, link: &Path) -> Result<Owner, DeviceError> {
         let target = match fs::read_link(link) {
             Ok(target) => target,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Owner::Absent),
@@ -238,12 +246,6 @@ fn is_absent(error: &io::Error) -> bool {
         Errno::from_io_error(error),
         Some(Errno::NOENT | Errno::NODEV | Errno::NXIO)
     )
-}
-
-enum Owner {
-    Absent,
-    Us,
-    Other(String),
 }
 
 impl Devices for KernelDevices {
@@ -348,6 +350,26 @@ impl Devices for KernelDevices {
         }
     }
 
+    fn open(&self, volume: VolumeId) -> Result<(PathBuf, File), DeviceError> {
+        let path = self.require_device(volume)?;
+        let file = File::open(&path).map_err(|error| failed("open", &path, error))?;
+        // The device may have been reassigned before it was opened.
+        if self.require_device(volume)? != path {
+            return Err(failed("open", &path, "the volume's device has changed"));
+        }
+        Ok((path, file))
+    }
+
+    fn set_drbd_link(&self, volume: VolumeId, name: Option<&str>) -> Result<Option<DrbdLink>, DeviceError> {
+        let Some(name) = name else {
+            return self.drbd.remove(volume).map(|()| None);
+        };
+        let (device, owner) = (self.require_device(volume)?, |link: &Path| {
+            self.owner(volume, link)
+        });
+        self.drbd.create(volume, name, &device, owner).map(Some)
+    }
+
     fn take_down(&self, volume: VolumeId, name: &str, mut how: Teardown) -> Result<(), DeviceError> {
         let unlink = |path: &Path| self.unlink_all(&[path.to_owned()]);
         // A volume has at most one nbd or ublk device, and the claim belongs to that device.
@@ -355,18 +377,26 @@ impl Devices for KernelDevices {
         self.ublk.take_down(volume, &mut how, &unlink)?;
         let force = matches!(how, Teardown::Forced);
         let (devices, file) = (self.loops(volume)?, self.file(volume)?);
+        if force {
+            self.drbd.remove(volume)?;
+        }
         for device in &devices {
+            let name = format!("loop{}", device.number);
+            // Detaching an open loop device makes it vanish at its last close, and leaves its links behind.
+            if !force && drbd_link::is_recorded(&self.paths, volume) {
+                ensure_not_open(&name, &device.path)?;
+            }
             match loopdev::detach(device.number, &file) {
                 Ok(Detached::Now) => {}
                 // Processes that still have the device open only get I/O errors from now on.
                 Ok(Detached::WhenClosed) if force => {}
                 Ok(Detached::WhenClosed) | Err(DetachError::Busy { .. }) => {
-                    let name = format!("loop{}", device.number);
                     return Err(DeviceError::Busy(users(&name, &device.path)));
                 }
                 Err(error) => return Err(DeviceError::Failed(error.to_string())),
             }
         }
+        self.drbd.remove(volume)?;
         self.unlink(volume, name)?;
         let detached: Vec<_> = devices.into_iter().map(|device| device.path).collect();
         self.unlink_all(&detached)?;

@@ -12,8 +12,11 @@ pub mod cleanup;
 mod control_group;
 pub mod device;
 mod device_holders;
+pub mod device_use;
+mod drbd_link;
 mod engine_change;
 pub mod engine_link;
+mod format;
 pub mod idle;
 pub mod kernel;
 pub mod keys;
@@ -36,6 +39,7 @@ use tokio::time::Instant;
 
 use self::builds::Builds;
 use self::device::Devices;
+use self::device_use::UseMonitor;
 use self::keys::Keys;
 use self::process::ProcessId;
 use self::volume::VolumeTask;
@@ -67,6 +71,8 @@ pub struct Context {
     pub asker: CatalogueClient,
     /// The kernel's device operations.
     pub devices: Arc<dyn Devices>,
+    /// The scanner that finds out whether devices are in use.
+    pub device_use: Arc<UseMonitor>,
     /// The sources of keys for encrypted volumes.
     pub keys: Arc<Keys>,
     /// Notified when the status of any volume changes.

@@ -6,6 +6,7 @@
 
 mod change;
 mod device_work;
+mod drbd;
 mod engine;
 mod key;
 mod observed;
@@ -29,14 +30,15 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use self::change::ChangeState;
+use self::drbd::{DrbdEvent, DrbdState};
 use self::key::KeyState;
 use self::preparation::Preparation;
-use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, ExistingDevice};
+use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, DrbdLink, ExistingDevice};
 use super::engine_link::{Link, LinkEvent};
 use super::keys::SearchResult;
 use super::next_step::{self, Device, Step};
 use super::process::{self, ProcessId, SecondaryRecord};
-use super::{Context, Wanted};
+use super::{Context, Wanted, drbd_link};
 use crate::catalogue_requests::Reply;
 use crate::desired::volume_row::Volume;
 use crate::desired::{DesiredEngine, TransportKind};
@@ -113,6 +115,7 @@ enum Event {
     LinkDead(u32),
     Key(SearchResult),
     Prepared(Preparation),
+    Drbd(DrbdEvent),
     Dial,
     Timer,
     AgentShutdown,
@@ -138,6 +141,8 @@ enum DeviceDone {
     Created(Result<(u32, bool), DeviceError>, bool),
     /// A connected nbd or ublk device, and the spec it was connected with.
     Connected(Result<Connected, DeviceError>, DeviceSpec),
+    /// The DRBD link was given this name, or was removed.
+    Linked(Result<Option<DrbdLink>, DeviceError>, Option<String>),
     Removed(Result<(), DeviceError>),
     /// A resize to this size in bytes.
     Resized(Result<(), DeviceError>, u64),
@@ -168,6 +173,7 @@ pub(super) struct VolumeTask {
     used_epoch: Epoch,
     running: Option<Running>,
     change: ChangeState,
+    drbd: DrbdState,
     failures: u32,
     not_before: Instant,
     /// Why the last engine failed to start or exited unexpectedly.
@@ -230,6 +236,7 @@ impl VolumeTask {
         let secondary = process::secondary_record(&context.paths, volume);
         let fenced = process::is_fenced(&context.paths, volume);
         let change = ChangeState::load(&context, volume);
+        let drbd = DrbdState::new(drbd_link::is_recorded(&context.paths, volume));
         let dead_links = context.devices.dead_links();
         Self {
             context,
@@ -244,6 +251,7 @@ impl VolumeTask {
             used_epoch: used,
             running: None,
             change,
+            drbd,
             failures: 0,
             not_before: now,
             last_failure: String::new(),
@@ -300,7 +308,10 @@ impl VolumeTask {
                 self.sync_configuration();
                 let change_due = self.advance_change(now);
                 match next_step::next(&self.facts(), now) {
-                    Step::Wait(until) => break until.into_iter().chain(change_due).min(),
+                    Step::Wait(until) => {
+                        let drbd_due = self.advance_drbd(now);
+                        break [until, change_due, drbd_due].into_iter().flatten().min();
+                    }
                     Step::Forget => {
                         self.clean_up();
                         return;
@@ -351,6 +362,7 @@ impl VolumeTask {
             }),
             result = self.key.next_result() => Event::Key(result),
             Some(Ok(prepared)) = self.change.preparation.join_next() => Event::Prepared(prepared),
+            Some(event) = self.drbd.next_event() => Event::Drbd(event),
             index = next_dead_link(&mut self.dead_links) => Event::LinkDead(index),
             () = sleep_until_some(self.dial_at) => Event::Dial,
             () = sleep_until_some(wake) => Event::Timer,
@@ -369,6 +381,7 @@ impl VolumeTask {
             Event::LinkDead(index) => self.link_dead(index),
             Event::Key(result) => self.on_search_result(result),
             Event::Prepared(prepared) => self.change.prepared = Some(prepared),
+            Event::Drbd(event) => self.on_drbd_event(event),
             Event::Dial => self.dial(),
         }
         self.process_exit_if_drained();
@@ -451,6 +464,7 @@ impl VolumeTask {
     }
 
     fn clean_up(&mut self) {
+        self.remove_drbd_link();
         if let Err(error) = self.context.paths.remove_engine(self.volume) {
             tracing::warn!(volume = %self.volume, %error, "cannot remove the engine's state directory");
         }

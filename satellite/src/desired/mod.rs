@@ -135,6 +135,10 @@ pub struct DesiredEngine {
     pub secondaries: Vec<SecondaryAttachment>,
     /// A request to replace the engine with one of another build.
     pub change: Option<EngineChange>,
+    /// The name of the device's DRBD link. It is a LINSTOR name of the volume.
+    pub drbd_name: Option<String>,
+    /// The type of file system to create if the volume has never been used. Set only with `drbd_name`.
+    pub filesystem: Option<String>,
     /// The volume to serve.
     pub volume: Volume,
 }
@@ -376,7 +380,11 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
         let serial = change.serial;
         Some(EngineChange { serial, target })
     });
+    // Any other name could take the link of another volume, or leave the directory.
+    let drbd_name = Some(from.drbd_name).filter(|name| stor_name::linstor::is_name_of(name, &volume.name));
     Ok(DesiredEngine {
+        filesystem: Some(from.filesystem).filter(|kind| !kind.is_empty() && drbd_name.is_some()),
+        drbd_name,
         change,
         attachment: from.attachment,
         forwards: from.forwards,
@@ -405,4 +413,32 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
         stop: from.stop,
         volume: volume.try_into()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drbd_name_and_file_system_count_only_if_the_name_is_the_volumes() {
+        for (name, is_valid) in [("DB_1", true), ("db2", false), ("../db.1", false), ("", false)] {
+            let engine = proto::Engine {
+                transport: "fuse".into(),
+                drbd_name: name.into(),
+                filesystem: "ext4".into(),
+                volume: Some(proto::Volume {
+                    volume_id: VolumeId::default().to_string(),
+                    lineage: VolumeId::default().to_string(),
+                    name: "db.1".into(),
+                    size_bytes: 1 << 20,
+                    min_in_sync: 1,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let engine = decode_engine(engine, false).unwrap();
+            assert_eq!(engine.drbd_name.as_deref(), is_valid.then_some(name));
+            assert_eq!(engine.filesystem.is_some(), is_valid);
+        }
+    }
 }

@@ -24,7 +24,9 @@ use stor_device::blockdev::{self, Claim};
 use stor_proto::satellite::{EngineState, EngineStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, ReplicaEntry, SyncState, VolumeRow, decide};
-use stor_satellite::attach::device::{Connected, DeviceError, DeviceSpec, Devices, ExistingDevice, Teardown};
+use stor_satellite::attach::device::{
+    Connected, DeviceError, DeviceSpec, Devices, DrbdLink, ExistingDevice, Teardown,
+};
 use stor_satellite::attach::process::{self, ProcessId};
 use stor_satellite::attach::{Context, Volumes};
 use stor_satellite::catalogue_requests::{self, CatalogueRequest, PendingRequest, Reply};
@@ -237,6 +239,14 @@ impl Devices for FakeDevices {
         Ok(Some(claimed.unwrap()))
     }
 
+    fn open(&self, _: VolumeId) -> Result<(PathBuf, std::fs::File), DeviceError> {
+        Err(DeviceError::Failed("a fake device cannot be opened".to_owned()))
+    }
+
+    fn set_drbd_link(&self, _: VolumeId, _: Option<&str>) -> Result<Option<DrbdLink>, DeviceError> {
+        Ok(None)
+    }
+
     fn take_down(&self, _: VolumeId, _: &str, mode: Teardown) -> Result<(), DeviceError> {
         if *self.busy.lock().unwrap() {
             return Err(DeviceError::Busy("/dev/loop7: mounted on /data".to_owned()));
@@ -392,6 +402,8 @@ impl World {
             sector_size: 4096,
             wrapped_key: None,
             change: None,
+            drbd_name: None,
+            filesystem: None,
         };
         let engines = BTreeMap::from([(self.volume, engine)]);
         self.volumes.set(&Desired {
@@ -476,6 +488,7 @@ fn agent(
     let catalogue_task = tokio::spawn(Arc::clone(catalogue).serve(name.to_owned(), requests));
     let context = Context {
         handovers: Arc::default(),
+        device_use: Arc::default(),
         node: NODE.to_owned(),
         paths: paths.clone(),
         builds: stor_satellite::attach::builds::Builds::new(&fake_engine(), paths.clone(), None).unwrap(),

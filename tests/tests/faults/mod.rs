@@ -20,6 +20,7 @@ mod certificates;
 mod controllers;
 mod dead_disk;
 mod deletion;
+mod drbd_devices;
 mod engine;
 mod floods;
 pub(crate) mod handover;

@@ -102,6 +102,7 @@ impl VolumeTask {
                 }
                 return;
             }
+            DeviceDone::Linked(result, name) => return self.on_linked(result, name),
             DeviceDone::Mounted(Ok(connection)) => {
                 self.connection = Some(Arc::new(connection));
                 self.connection_epoch = None;
@@ -110,6 +111,7 @@ impl VolumeTask {
             }
             DeviceDone::Attached(Ok(path), read_only) => {
                 tracing::info!(volume = %self.volume, device = %path.display(), "device attached");
+                self.drbd.device_attached();
                 self.device_path = Some(path);
                 self.loop_read_only = Some(read_only);
                 // An existing loop device may predate a resize of the volume.
@@ -131,6 +133,7 @@ impl VolumeTask {
             DeviceDone::Connected(Ok(connected), spec) => {
                 let Connected { path, index, size } = connected;
                 tracing::info!(volume = %self.volume, device = %path.display(), index, "the device is connected");
+                self.drbd.device_attached();
                 self.device_path = Some(path);
                 self.loop_read_only = Some(spec.read_only);
                 self.driver = Some((spec.transport, index));

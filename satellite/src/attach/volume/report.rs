@@ -42,6 +42,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         device: task
             .device_path
             .as_ref()
+            .filter(|_| !task.drbd.is_blank())
             .map(|path| path.display().to_string())
             .unwrap_or_default(),
         nbd_uri: match transport {
@@ -78,6 +79,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         unresponsive: (task.running.as_ref())
             .and_then(Running::unresponsive_at)
             .is_some_and(|at| at <= Instant::now()),
+        device_use: task.drbd.device_use().into(),
         system_error: task.device_error.clone(),
     })
 }
@@ -150,10 +152,10 @@ fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> 
             ),
             error => (Reported::Failed, error.to_owned()),
         },
-        State::Serving => (
-            Reported::Serving,
-            first_non_empty(&[&task.fixed_size_reason, &report.reason]),
-        ),
+        State::Serving => task.drbd_obstacle().unwrap_or_else(|| {
+            let reason = first_non_empty(&[&task.fixed_size_reason, &report.reason]);
+            (Reported::Serving, reason)
+        }),
         State::Suspended => (Reported::Suspended, report.reason.clone()),
         State::Fenced => (Reported::Fenced, report.reason.clone()),
         State::Failed => (Reported::Failed, report.reason.clone()),

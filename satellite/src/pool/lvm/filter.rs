@@ -91,11 +91,12 @@ fn links(blocks: &Path, dev: &Path, found: &BTreeSet<String>) -> Vec<String> {
 
     let mapped = found.iter().filter_map(|name| mapped(blocks, name));
     let targets: BTreeSet<_> = found.iter().cloned().chain(mapped).collect();
-    // Search /dev/VG/LV, /dev/md/NAME and /dev/disk/by-…/NAME. The links in block/ and stor/ are already
-    // rejected.
+    // Search /dev/VG/LV, /dev/md/NAME, /dev/disk/by-…/NAME and /dev/drbd/by-res/NAME/0. The links in block/
+    // and stor/ are already rejected.
     let mut directories = directories(dev, "");
     directories.retain(|name| !matches!(name.as_str(), "block/" | "stor/"));
     directories.extend(self::directories(dev, "disk/"));
+    directories.extend(self::directories(dev, "drbd/by-res/"));
     let links = directories.iter().flat_map(|directory| {
         let names = names(&dev.join(directory)).into_iter();
         names.map(move |name| format!("{directory}{name}"))
@@ -332,6 +333,8 @@ mod tests {
             ("disk/by-uuid/a-1", Path::new("../../nbd0")),
             ("disk/by-uuid/b-2", Path::new("../../sda")),
             ("guest/root", &root),
+            ("drbd/by-res/db1/0", &dev.join("nbd0")),
+            ("drbd/by-res/real/0", Path::new("../../../drbd1000")),
             ("stor/db1", Path::new("../nbd0")),
         ] {
             let link = dev.join(link);
@@ -345,6 +348,7 @@ mod tests {
             [
                 "^/dev/block/(253:7|43:0)$",
                 "^/dev/disk/by-uuid/a-1$",
+                "^/dev/drbd/by-res/db1/0$",
                 "^/dev/guest/root$"
             ]
         );
