@@ -7,6 +7,7 @@
 pub mod catalogue_backup;
 pub mod cluster;
 pub mod credentials;
+mod drbd_device;
 mod io_rates;
 pub mod io_sampler;
 mod mutations;

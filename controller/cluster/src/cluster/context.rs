@@ -46,7 +46,20 @@ impl Context {
 
     /// Proposes a change on behalf of the principal. Cancel-safe, but the change may still be applied.
     pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, ClusterError>> {
-        Box::pin(self.cluster.propose_by(Some(self.principal.clone()), action))
+        let detached = match action {
+            Action::Detach { volume, .. } => Some(volume),
+            _ => None,
+        };
+        Box::pin(async move {
+            let reply = self
+                .cluster
+                .propose_by(Some(self.principal.clone()), action)
+                .await?;
+            if let Some(volume) = detached.filter(|_| reply.is_ok()) {
+                self.cluster.user_detaches.record(volume);
+            }
+            Ok(reply)
+        })
     }
 
     /// Records an operation that does not change the catalogue in the audit log. Call it before the

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use stor_replication::ids::VolumeId;
 use tokio::sync::Notify;
 
 /// With more changed volumes than this, the session loads the node's whole state.
@@ -11,7 +12,7 @@ const MAX_VOLUMES: usize = 4096;
 /// What may have changed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DesiredChanges {
-    /// Index of the last log entry that affected the node, or 0 if the changes can wait for such an entry.
+    /// Index of the last log entry that affected the node, or 0 if there is none.
     pub(crate) revision: u64,
     /// The changed volumes are unknown.
     pub(crate) all: bool,
@@ -21,6 +22,23 @@ pub(crate) struct DesiredChanges {
     pub(crate) others: BTreeSet<String>,
     /// A client may be waiting, unlike for a change that affects all nodes.
     pub(crate) is_urgent: bool,
+}
+
+impl DesiredChanges {
+    /// An urgent change to a volume by a command that does not mark the node as affected. The node's desired
+    /// state keeps its revision, as in a renewal of the attach tokens.
+    pub(crate) fn unmarked(volume: VolumeId) -> Self {
+        Self {
+            volumes: BTreeSet::from([volume.to_string()]),
+            is_urgent: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the session must load the changes. Otherwise they wait for the next that it must load.
+    pub(crate) fn is_due(&self) -> bool {
+        self.revision > 0 || self.is_urgent
+    }
 }
 
 /// Collects the changes for one session.
@@ -42,7 +60,7 @@ impl ChangeQueue {
             changes.volumes.clear();
             changes.others.clear();
         }
-        if new.revision > 0 {
+        if changes.is_due() {
             self.added.notify_one();
         }
     }

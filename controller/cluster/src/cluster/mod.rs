@@ -11,6 +11,7 @@ mod pending;
 mod registration_limit;
 mod sessions;
 mod triage;
+mod user_detaches;
 
 pub use context::Context;
 pub(crate) use desired_changes::{ChangeQueue, DesiredChanges};
@@ -88,6 +89,7 @@ pub struct Cluster {
     /// The policy for automatic maintenance.
     pub policy: Policy,
     pub(crate) leases: leases::Leases,
+    pub(crate) user_detaches: user_detaches::UserDetaches,
     io_history: Mutex<IoHistory>,
     volume_index: triage::SharedIndex,
     /// The term and start time of this controller's current leadership.
@@ -186,6 +188,7 @@ impl Cluster {
             followers: Followers::default(),
             policy,
             leases: leases::Leases::default(),
+            user_detaches: user_detaches::UserDetaches::default(),
             io_history: Mutex::default(),
             volume_index: triage::SharedIndex::default(),
             leading: Mutex::default(),

@@ -33,7 +33,7 @@ mod tests {
     use std::time::Instant;
 
     use stor_proto::delta::StatusTracker;
-    use stor_proto::satellite::{ReplicaStatus, Status};
+    use stor_proto::satellite::{DeviceUse, EngineStatus, ReplicaStatus, Status};
     use stor_replication::ids::VolumeId;
     use uuid::Uuid;
 
@@ -76,6 +76,14 @@ mod tests {
             assert!(send(&status, start));
             status.replicas[5] = replica(500);
             assert!(send(&status, start));
+            for device_use in [DeviceUse::Idle, DeviceUse::Open] {
+                status.engines = vec![EngineStatus {
+                    volume_id: volume(1).to_string(),
+                    device_use: device_use.into(),
+                    ..EngineStatus::default()
+                }];
+                assert!(send(&status, start));
+            }
             status.searched = true;
             assert!(send(&status, start));
             assert!(send(&status, start + OFFLINE_AFTER));

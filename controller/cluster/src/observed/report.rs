@@ -10,8 +10,8 @@ use stor_pki::RevokedKeys;
 use stor_proto::Features;
 use stor_proto::delta::Counters as _;
 use stor_proto::satellite::{
-    BackupJobStatus, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
-    SnapshotReplicaStatus, StateDirectory, Status, StatusDelta, StatusKey,
+    BackupJobStatus, DeviceUse, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus,
+    SnapshotReplicaState, SnapshotReplicaStatus, StateDirectory, Status, StatusDelta, StatusKey,
 };
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -39,6 +39,8 @@ pub struct NodeReport {
     /// Engine status by volume.
     pub engines: SharedMap<VolumeId, EngineStatus>,
     pub(crate) engine_builds: EngineBuilds,
+    /// The volumes whose device is open on this node as a secondary.
+    pub(crate) open_secondaries: Arc<BTreeSet<VolumeId>>,
     /// Snapshot replica status by snapshot and replica id.
     pub copies: SharedMap<(SnapshotId, ReplicaId), SnapshotReplicaStatus>,
     /// Backup job status by job ID.
@@ -89,6 +91,7 @@ impl NodeReport {
                 features: self.features,
                 software: Arc::clone(&self.software),
                 engine_builds: self.engine_builds.clone(),
+                open_secondaries: Arc::clone(&self.open_secondaries),
                 replicas: self.replicas.clone(),
                 engines: self.engines.clone(),
                 copies: self.copies.clone(),
@@ -124,6 +127,7 @@ impl NodeReport {
             features: Features::default(),
             software: Arc::default(),
             engine_builds: EngineBuilds::default(),
+            open_secondaries: Arc::default(),
             pools: pools.collect(),
             unreleased_pools: status.left_pools,
             replicas: SharedMap::default(),
@@ -172,17 +176,33 @@ impl NodeReport {
         for id in removed.iter().filter_map(|one| one.volume_id.parse().ok()) {
             self.engine_builds
                 .remove(self.engines.remove(&VolumeId(id)).as_deref());
+            self.set_open_secondary(VolumeId(id), false);
         }
         for mut engine in changed {
             if let Ok(id) = engine.volume_id.parse() {
                 engine.version = software::identifier(&engine.version);
                 engine.build = software::identifier(&engine.build);
                 self.engine_builds.add(&engine);
+                let is_open = engine.attachment != 0 && engine.device_use() == DeviceUse::Open;
+                self.set_open_secondary(VolumeId(id), is_open);
                 let earlier = self
                     .engines
                     .insert(VolumeId(id), engine_counters::validated(engine));
                 self.engine_builds.remove(earlier.as_deref());
             }
+        }
+    }
+
+    fn set_open_secondary(&mut self, volume: VolumeId, is_open: bool) {
+        // The previous report shares the set, so a write copies it.
+        if self.open_secondaries.contains(&volume) == is_open {
+            return;
+        }
+        let open = Arc::make_mut(&mut self.open_secondaries);
+        if is_open {
+            open.insert(volume);
+        } else {
+            open.remove(&volume);
         }
     }
 

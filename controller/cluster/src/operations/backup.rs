@@ -19,6 +19,7 @@ use super::restore_targets::exclude_if_filled;
 use super::volume_create::{self, Needs};
 use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote, restore};
 use crate::cluster::Context;
+use crate::drbd_device;
 
 /// The names in a request for one backup.
 #[derive(Clone, Copy, Debug)]
@@ -280,7 +281,12 @@ pub fn restore<'a>(
                 "write it to a file with `storctl backup export`, and pass that to `storctl controller restore`",
             )));
         }
-        let record = find_record(ctx, address).await?;
+        let mut record = find_record(ctx, address).await?;
+        // The new volume gets the record's properties, and these belong to the device of the old one.
+        record
+            .description
+            .properties
+            .retain(|key, _| !drbd_device::is_property(key));
         let source = &record.description;
         let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
         let mut view = ctx.read_view().await?;
@@ -297,6 +303,7 @@ pub fn restore<'a>(
         }
         let needs = Needs {
             near: &std::collections::BTreeMap::new(),
+            nodes: std::collections::BTreeSet::new(),
             format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
             restrict: &|node, observed| {
                 if observed

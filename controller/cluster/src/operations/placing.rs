@@ -1,5 +1,8 @@
 //! The inputs of a placement, and its decisions filtered for the caller.
 
+use std::collections::BTreeSet;
+
+use stor_api::name;
 use stor_api::objects::PlacementVerdict;
 use stor_catalogue::{load, tenant};
 use tokio::sync::watch;
@@ -7,6 +10,28 @@ use tokio::sync::watch;
 use super::{Explanation, OperationError, Result};
 use crate::cluster::{Context, ReadView};
 use crate::placement::{self, Decision};
+
+/// Maximum length of the list of nodes in a request.
+const MAX_REQUESTED_NODES: usize = 4096;
+
+/// Validates the nodes to which a request restricts a placement. It does not look them up, so that a tenant
+/// cannot probe for the nodes that are hidden from it.
+pub(super) fn requested_nodes(nodes: &[String]) -> Result<BTreeSet<String>> {
+    if nodes.len() > MAX_REQUESTED_NODES {
+        return Err(OperationError::Malformed(Explanation::boxed(
+            format!(
+                "too many nodes: {}, the maximum is {MAX_REQUESTED_NODES}",
+                nodes.len()
+            ),
+            "",
+            "list fewer nodes, or select the pools by tag",
+        )));
+    }
+    for node in nodes {
+        name::check(name::Kind::Node, node).map_err(OperationError::invalid)?;
+    }
+    Ok(nodes.iter().cloned().collect())
+}
 
 /// The nodes and pools that a placement chooses from.
 pub(super) async fn inventory(view: &mut ReadView) -> Result<Vec<placement::Node>> {
@@ -67,4 +92,17 @@ pub(super) async fn retry_if_nodes_may_connect(
         return Ok(());
     }
     Err(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requested_nodes_are_bounded_and_well_formed() {
+        let repeated = |count| requested_nodes(&vec!["s1".to_owned(); count]);
+        assert_eq!(repeated(MAX_REQUESTED_NODES).unwrap().len(), 1);
+        assert!(repeated(MAX_REQUESTED_NODES + 1).is_err());
+        assert!(requested_nodes(&["s 1".to_owned()]).is_err());
+    }
 }

@@ -1,5 +1,7 @@
 //! Creates a volume from a snapshot, for a restore or as the second step of a clone.
 
+use std::collections::BTreeSet;
+
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
 use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec, VolumeFormat};
@@ -11,29 +13,31 @@ use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 use uuid::Uuid;
 
 use super::lookup::{class_of, require_snapshot};
-use super::placing::{inventory, no_placement, retry_if_nodes_may_connect};
+use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect};
 use super::restore_targets::{is_readable, targets};
 use super::volume_create::{min_in_sync, normalize_spec};
 use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, propose_placed};
 use crate::cluster::{Context, ReadView};
 use crate::placement;
 
-/// Creates a volume from the snapshot `volume@name`.
+/// Creates a volume from the snapshot `volume@name`. Its final replicas are on `nodes`, unless that is empty.
 pub fn restore<'a>(
     ctx: &'a Context,
     volume: &'a str,
     name: &'a str,
     spec: &'a RestoreSpec,
+    nodes: &'a [String],
     options: Options,
 ) -> Running<'a> {
     Box::pin(async move {
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
+        let nodes = requested_nodes(nodes)?;
         let mut reports = ctx.cluster().observed.changes();
         let mut attempts = 0;
         while attempts < MAX_ATTEMPTS {
             let mut view = ctx.read_view().await?;
             let row = require_snapshot(&mut view, volume, name).await?;
-            let action = match draft(&mut view, &row, spec).await {
+            let action = match draft(&mut view, &row, spec, &nodes).await {
                 Ok(restore) => Action::RestoreSnapshot(restore),
                 Err(error) => {
                     retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
@@ -73,7 +77,7 @@ pub(crate) async fn draft_clone(
         together: clone_spec.affinity.clone(),
         min_in_sync: clone_spec.min_in_sync,
     };
-    let mut restore = draft(view, snapshot_row, &spec).await?;
+    let mut restore = draft(view, snapshot_row, &spec, &BTreeSet::new()).await?;
     (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
     Ok(restore)
 }
@@ -111,7 +115,12 @@ fn size_of(spec: &RestoreSpec, source: u64) -> Result<u64> {
 }
 
 /// Drafts the restore for the current state of the cluster. See [`placement::place_from_snapshot`].
-async fn draft(view: &mut ReadView, row: &Snapshot, spec: &RestoreSpec) -> Result<Restore> {
+async fn draft(
+    view: &mut ReadView,
+    row: &Snapshot,
+    spec: &RestoreSpec,
+    nodes: &BTreeSet<String>,
+) -> Result<Restore> {
     let new = NewVolume {
         id: VolumeId(Uuid::now_v7()),
         name: spec.name.clone(),
@@ -130,6 +139,7 @@ async fn draft(view: &mut ReadView, row: &Snapshot, spec: &RestoreSpec) -> Resul
     }
     let class = class_of(view, &restore.new.spec).await?;
     let mut placement_spec = placement::placement_spec(&restore.new.spec, class.as_ref());
+    placement_spec.nodes.clone_from(nodes);
     if spec.replicas.is_none() && class.is_none() {
         placement_spec.replicas = source_replica_count(view, row).await?.unwrap_or(copies.len());
     }

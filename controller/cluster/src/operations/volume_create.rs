@@ -1,6 +1,6 @@
 //! Creates a volume: validates its spec and places its replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{PlacementVerdict, Plan, VolumeRequest};
 use stor_api::{name, size};
@@ -12,7 +12,7 @@ use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
 
 use super::lookup::class_of;
-use super::placing::{inventory, no_placement, retry_if_nodes_may_connect, visible};
+use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect, visible};
 use super::{
     Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, preview, propose_placed,
 };
@@ -35,6 +35,7 @@ pub(super) async fn create_with(
 ) -> Result<Done> {
     name::check_properties(&spec.near).map_err(OperationError::invalid)?;
     let near = spec.near.clone();
+    let nodes = requested_nodes(&spec.nodes)?;
     let format = format_of(ctx, &spec).await?;
     let (name, mut validated) = check_spec(spec)?;
     if let Some(tenant) = ctx.tenant() {
@@ -42,6 +43,7 @@ pub(super) async fn create_with(
     }
     let needs = Needs {
         near: &near,
+        nodes,
         format,
         restrict,
     };
@@ -68,6 +70,8 @@ pub(super) async fn format_of(ctx: &Context, request: &VolumeRequest) -> Result<
 pub(super) struct Needs<'a> {
     /// The properties of the nodes to prefer.
     pub(super) near: &'a BTreeMap<String, String>,
+    /// If not empty, the only nodes to consider.
+    pub(super) nodes: BTreeSet<String>,
     /// Its sector size and encryption.
     pub(super) format: VolumeFormat,
     /// Excludes a node, or some of its pools.
@@ -159,6 +163,7 @@ async fn draft(
     let class = class_of(view, spec).await?;
     let placement_spec = placement::PlacementSpec {
         near: needs.near.clone(),
+        nodes: needs.nodes.clone(),
         ..placement::placement_spec(spec, class.as_ref())
     };
     let min_in_sync = min_in_sync(spec.min_in_sync, placement_spec.replicas)?;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
 use stor_api::objects::{Limits, VolumeChange};
 use stor_api::{name, size};
 use stor_catalogue::command::{self, Placement};
-use stor_catalogue::{Action, row};
+use stor_catalogue::{Action, load, row};
 
 use super::lookup::require_volume;
 use super::placing::inventory;
@@ -14,8 +15,8 @@ use super::{
     Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, class_change, contended, plan,
     preview, propose_placed,
 };
-use crate::cluster::{Context, ReadView};
-use crate::placement;
+use crate::cluster::{Context, DesiredChanges, ReadView};
+use crate::{drbd_device, placement};
 
 /// Changes the size, the minimum of in-sync replicas, the properties, the limits or the class of a volume.
 /// With `expect`, only if the volume has that revision.
@@ -58,11 +59,28 @@ pub fn update<'a>(
             }
             drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {
+                let mut keys = wanted.properties.iter().flat_map(BTreeMap::keys);
+                // Also if nothing has changed: this may be the retry of a request that was interrupted here.
+                if keys.any(|key| drbd_device::is_property(key)) {
+                    notify_attached_nodes(ctx, name).await?;
+                }
                 return Ok(Done::Applied(outcome));
             }
         }
         Err(contended())
     })
+}
+
+/// Sends the volume's desired state to the nodes where it is attached. A change of properties marks no node as
+/// affected, so it would otherwise wait for the renewal of the attach tokens.
+async fn notify_attached_nodes(ctx: &Context, name: &str) -> Result<()> {
+    let mut view = ctx.read_view().await?;
+    if let Some(volume) = load::volume_named(view.rows(), name).await? {
+        let nodes = volume.row.owner.into_iter().chain(volume.secondaries.into_keys());
+        let changes = nodes.map(|node| (node, DesiredChanges::unmarked(volume.row.volume)));
+        ctx.cluster().sessions.notify(changes.collect());
+    }
+    Ok(())
 }
 
 async fn grow_to(
@@ -107,6 +125,7 @@ fn set_properties(
     properties: &BTreeMap<String, String>,
 ) -> Result<(Action, Vec<String>)> {
     name::check_properties(properties).map_err(OperationError::invalid)?;
+    check_device_properties(&volume.name, properties)?;
     let action = Action::SetVolumeProperties {
         name: volume.name.clone(),
         expect,
@@ -116,6 +135,24 @@ fn set_properties(
         action,
         vec![format!("change the properties of volume {}", volume.name)],
     ))
+}
+
+/// Rejects the values that nodes would ignore. An empty value removes a property.
+fn check_device_properties(volume: &str, properties: &BTreeMap<String, String>) -> Result<()> {
+    for (key, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
+        let remedy = match key.as_str() {
+            DRBD_NAME_PROPERTY if !is_name_of(value, volume) => {
+                format!("use {volume}, or the LINSTOR name from which that name is derived")
+            }
+            FILESYSTEM_PROPERTY if !FILESYSTEMS.contains(&value.as_str()) => {
+                format!("use {}", FILESYSTEMS.join(" or "))
+            }
+            _ => continue,
+        };
+        let title = format!("invalid value {value:?} for the property {key} of volume {volume}");
+        return Err(OperationError::Malformed(Explanation::boxed(title, "", remedy)));
+    }
+    Ok(())
 }
 
 fn set_min_in_sync(
@@ -207,4 +244,30 @@ fn grow_steps(volume: &row::Volume, bytes: u64) -> Vec<String> {
         ));
     }
     steps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_device_properties_are_rejected_with_a_remedy() {
+        let remedy = |key: &str, value: &str| match check_device_properties(
+            "vm.1",
+            &[(key.into(), value.into())].into(),
+        ) {
+            Ok(()) => None,
+            Err(OperationError::Malformed(explanation)) => Some(explanation.remedy),
+            Err(other) => panic!("{other}"),
+        };
+        for value in ["vm.1", "VM_1", ""] {
+            assert_eq!(remedy(DRBD_NAME_PROPERTY, value), None, "{value}");
+        }
+        for value in ["vm_2", "../vm.1"] {
+            assert!(remedy(DRBD_NAME_PROPERTY, value).unwrap().starts_with("use vm.1"));
+        }
+        assert_eq!(remedy(FILESYSTEM_PROPERTY, "xfs"), None);
+        assert_eq!(remedy(FILESYSTEM_PROPERTY, "zfs").unwrap(), "use ext4 or xfs");
+        assert_eq!(remedy("other", "zfs"), None);
+    }
 }

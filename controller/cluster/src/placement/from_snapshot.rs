@@ -106,7 +106,7 @@ pub fn place_by_transfer(spec: &PlacementSpec, nodes: &[Node]) -> Result<Vec<Ini
     Ok(locations.into_iter().map(first).collect())
 }
 
-/// Places one replica in the pool of a snapshot replica, ignoring the volume's pool, tag and affinity rules.
+/// Places one replica in the pool of a snapshot replica, ignoring the volume's node, pool, tag and affinity rules.
 fn place_in_snapshot_pool(
     spec: &PlacementSpec,
     copy: &SnapshotReplica,

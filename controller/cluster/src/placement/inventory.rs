@@ -103,6 +103,7 @@ pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) 
         },
         spread: from_class(&spec.anti_affinity, |class| &class.anti_affinity),
         together: from_class(&spec.affinity, |class| &class.affinity),
+        nodes: BTreeSet::new(),
         near: BTreeMap::new(),
         copies: BTreeSet::new(),
         clones: BTreeMap::new(),

@@ -54,6 +54,8 @@ pub struct PlacementSpec {
     pub pool: Option<String>,
     /// The tenant that owns the volume.
     pub tenant: Option<String>,
+    /// If not empty, only these nodes are considered.
+    pub nodes: BTreeSet<String>,
     /// Tags that a pool must have. All are required.
     pub tags: Vec<String>,
     /// Anti-affinity: a node property whose value must differ for every replica.
@@ -318,6 +320,10 @@ fn is_closed(spec: &PlacementSpec, pool: &Pool) -> bool {
 fn admit_pool(spec: &PlacementSpec, node: &Node, pool: &Pool) -> Result<(u64, u64), String> {
     if is_closed(spec, pool) {
         return Err("the volume's tenant may not use the pool".into());
+    }
+    // Excluding the node as a whole would reveal it to a tenant that may use none of its pools.
+    if !spec.nodes.is_empty() && !spec.nodes.contains(&node.name) {
+        return Err("the node is not one of the requested nodes".into());
     }
     if let Some(tag) = spec.tags.iter().find(|tag| !pool.tags.contains(tag)) {
         return Err(format!("the pool does not have the tag {tag}"));

@@ -273,6 +273,48 @@ fn spread_and_together_can_be_combined() {
 }
 
 #[test]
+fn replicas_are_placed_only_on_requested_nodes() {
+    let mut nodes: Vec<Node> = ["s1", "s2", "s3", "s4"].map(|name| node(name, &[])).into();
+    let on = |names: &[&str]| PlacementSpec {
+        nodes: names.iter().map(|name| (*name).to_owned()).collect(),
+        tenant: Some("t".into()),
+        ..spec_for(2)
+    };
+    let placement = place(&on(&["s4", "s2"]), &nodes).unwrap();
+    assert_eq!(nodes_of(&placement), ["s2", "s4"]);
+    assert_eq!(
+        reason(&placement.decisions, "s1"),
+        "the node is not one of the requested nodes"
+    );
+
+    let copy = SnapshotReplica {
+        node: "s1".into(),
+        pool: "sp01".into(),
+        phase: SnapshotReplicaPhase::Ready,
+    };
+    let restored = |names| {
+        let initial = place_from_snapshot(&on(names), &[(ReplicaId(7), &copy)], &nodes).unwrap();
+        let summary = |one: &InitialReplica| match one.replaces {
+            Some(old) => format!("{}>{}", initial[old.0 as usize].location.node, one.location.node),
+            None => one.location.node.clone(),
+        };
+        initial.iter().map(summary).collect::<Vec<_>>()
+    };
+    assert_eq!(restored(&["s1", "s4"]), ["s1", "s4"]);
+    assert_eq!(
+        restored(&["s3", "s4"]),
+        ["s1>s3", "s4", "s1"],
+        "the replica on s1 is temporary"
+    );
+
+    // To a tenant, a node whose pools are closed to it looks like one that does not exist.
+    nodes[0].pools[0].closed_to = vec!["t".into()];
+    let rejection = place(&on(&["s1", "s2"]), &nodes).unwrap_err();
+    assert_eq!(Err(&rejection), place(&on(&["s9", "s2"]), &nodes).as_ref());
+    assert!(rejection.decisions[0].closed_to_tenant);
+}
+
+#[test]
 fn restored_volume_starts_at_snapshot_and_moves_to_required_pools() {
     let mut nodes: Vec<Node> = ["s1", "s2", "s3", "s4"].map(|name| node(name, &[])).into();
     for (number, node) in nodes.iter_mut().enumerate() {

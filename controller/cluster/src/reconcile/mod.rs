@@ -24,6 +24,7 @@ mod node_reports;
 mod offline_resync;
 mod pacing;
 mod pending_changes;
+mod primary_follows_use;
 mod rebalance;
 mod recovery;
 mod repair_events;
@@ -58,6 +59,7 @@ use clones::Clones;
 pub use drain_and_rebuild::{failures, plan_evacuation};
 use offline_resync::OfflineResync;
 use pacing::{Pacing, ScanTimer};
+use primary_follows_use::Switchovers;
 pub use rebalance::plan_rebalance;
 use repair_events::RepairEvents;
 use snapshots::SnapshotGroups;
@@ -100,6 +102,7 @@ async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadershi
     let mut repair_events = RepairEvents::default();
     let mut last_timer: Option<Instant> = None;
     let mut clones = Clones::default();
+    let mut switchovers = Switchovers::default();
     let mut backups = backups::Dispatcher::default();
     let mut rebalance_timer = ScanTimer::default();
     let mut pacing = Pacing::default();
@@ -118,6 +121,14 @@ async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadershi
                 }
             }
             Err(error) => tracing::error!(error = %error, "reconciliation pass failed"),
+        }
+        match switchovers.reconcile(cluster).await {
+            Ok(actions) => {
+                if !actions.is_empty() && !propose(cluster, actions).await {
+                    pause = REJECTION_BACKOFF;
+                }
+            }
+            Err(error) => tracing::error!(error = %error, "cannot decide on switchovers"),
         }
         match clones.reconcile(cluster).await {
             Ok(()) | Err(ClusterError::NotLeader) => {}

@@ -6,7 +6,9 @@ use std::time::Duration;
 use stor_catalogue::Action;
 use stor_catalogue::command::SecondaryChange;
 use stor_catalogue::row::{Attachment, Volume, VolumePhase};
+use stor_proto::satellite::DeviceUse;
 
+use crate::drbd_device;
 use crate::mutations::Mutation;
 use crate::observed::Observations;
 
@@ -64,15 +66,24 @@ fn confirmed_fence_revision(volume: &Volume, observed: &Observations) -> u64 {
     }
 }
 
-/// Chooses the secondary to promote. Prefers one that is not detaching, then a writable one, then the oldest.
-/// Offline nodes are skipped, because they cannot start an engine and the others would wait for them.
+/// Chooses the secondary to promote. Prefers one that is not detaching, then a writable one, then one whose
+/// device is open, then the oldest. Offline nodes are skipped, because they cannot start an engine and the
+/// others would wait for them.
 fn next_primary<'a>(volume: &'a Volume, observed: &Observations) -> Option<(&'a str, &'a Attachment)> {
     let online = volume
         .secondaries
         .iter()
         .filter(|(node, _)| observed.online(node));
     online
-        .min_by_key(|(_, attachment)| (attachment.detaching, attachment.read_only, attachment.number))
+        .min_by_key(|(node, attachment)| {
+            let is_open = drbd_device::current_use(volume, node, observed) == DeviceUse::Open;
+            (
+                attachment.detaching,
+                attachment.read_only,
+                !is_open,
+                attachment.number,
+            )
+        })
         .map(|(node, attachment)| (node.as_str(), attachment))
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::SqliteConnection;
 use stor_catalogue::backup;
+use stor_catalogue::command::Purpose;
 use stor_catalogue::load::peers::data_addresses;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
@@ -13,6 +14,7 @@ use stor_proto::satellite as proto;
 use stor_replication::volume_row::{SyncState, VolumeRow};
 
 use super::wire::{self, Addresses};
+use crate::drbd_device;
 use crate::security::attach_tokens::Issuer;
 
 /// A node's desired state, or a part of it.
@@ -366,6 +368,7 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
     };
     // An engine without clients only copies and compares stored blocks.
     let format = Some(&volume.format).filter(|_| attachment.transport != "none");
+    let for_user = Some(volume).filter(|_| attachment.purpose == Purpose::User);
     Some(proto::Engine {
         attachment: attachment.number,
         forwards: !owns,
@@ -406,5 +409,13 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
         request_timeout_ms: volume.timeouts.request_ms,
         max_iops: volume.limits.requests.unwrap_or(0),
         max_bytes_per_second: volume.limits.bytes.unwrap_or(0),
+        drbd_name: for_user
+            .and_then(drbd_device::name)
+            .unwrap_or_default()
+            .to_owned(),
+        filesystem: for_user
+            .and_then(drbd_device::filesystem)
+            .unwrap_or_default()
+            .to_owned(),
     })
 }

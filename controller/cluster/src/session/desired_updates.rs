@@ -115,6 +115,11 @@ impl DesiredUpdates {
                 .engines
                 .retain(|engine| engine.sector_size == 0 && engine.wrapped_key.is_empty());
         }
+        if !self.features.contains(Features::DRBD_DEVICES) {
+            for engine in &mut desired.engines {
+                (engine.drbd_name, engine.filesystem) = Default::default();
+            }
+        }
         desired.plain_data = self.plain_data;
         let message = match &mut self.sent {
             Some(sent) if self.features.contains(Features::DELTAS) => {

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::desired_updates::{DesiredUpdates, Update};
 use super::{Session, backup_jobs, send};
-use crate::cluster::{ChangeQueue, Cluster, Outgoing, error_status};
+use crate::cluster::{ChangeQueue, Cluster, DesiredChanges, Outgoing, error_status};
 use crate::observed::HEARTBEAT;
 use crate::security::attach_tokens::{self, Issuer};
 use crate::security::ca_rotation;
@@ -73,7 +73,7 @@ impl<'a> Publisher<'a> {
             let turn = async {
                 tokio::select! {
                     () = renewal => {}
-                    () = queue.wait_for(|changes| changes.revision > 0) => {}
+                    () = queue.wait_for(DesiredChanges::is_due) => {}
                 }
                 let background = async {
                     while cluster.sessions.count() > MANY_SESSIONS && !cluster.grace_period_over() {

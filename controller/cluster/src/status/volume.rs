@@ -2,24 +2,28 @@
 
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, Limits, Replica, ReplicaState, Scrub, ScrubState,
-    Volume, VolumeState,
+    Volume, VolumeDetails, VolumeState,
 };
 use stor_catalogue::command::Purpose;
 use stor_catalogue::{row, scrub as row_scrub};
-use stor_proto::satellite::{EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
+use stor_proto::satellite::{DeviceUse, EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
 use crate::observed::{LOST_AFTER, Observations};
-use crate::recovery;
+use crate::{drbd_device, recovery};
 
-/// Like [`volume`], with the volume's format.
-pub fn volume_details(row: &row::Volume, observed: &Observations) -> stor_api::objects::VolumeDetails {
-    stor_api::objects::VolumeDetails::new(
+/// Like [`volume`], with the volume's format and the use of its devices.
+pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetails {
+    let mut details = VolumeDetails::new(
         volume(row, observed),
         row.format.sector_bytes(),
         row.format.wrapped_key.clone(),
-    )
+    );
+    details.open_on = drbd_device::nodes_with_use(row, DeviceUse::Open, observed);
+    details.idle_on = drbd_device::nodes_with_use(row, DeviceUse::Idle, observed);
+    details.retired = row.deletion_deferred;
+    details
 }
 
 /// Builds the API object for a volume, including its replicas, attachments and scrub.

@@ -10,6 +10,7 @@
 mod backups;
 mod class_change;
 mod desired_deltas;
+mod drbd_devices;
 #[path = "../../../catalogue/src/tests/dump.rs"]
 mod dump;
 mod engine_rollout;

@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{RestoreSpec, Snapshot};
+use stor_api::objects::{RestoreRequest, Snapshot};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::command::{CloneSpec, NewSnapshot};
@@ -24,15 +24,21 @@ use crate::response::{HandlerResult, change, no_content};
 /// The clone uses a temporary snapshot, which is deleted when the new volume is ready. Until then, the
 /// snapshot shows the progress. After a failure, it shows the error for one minute.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = RestoreSpec,
+    params(("volume" = String, Path), MutationOptions), request_body = RestoreRequest,
     responses((status = 202, body = Snapshot, description = "The clone has finished when the new volume leaves the state creating"),
         (status = 204, description = "The clone already exists"), (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     PathParams(volume): PathParams<String>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<RestoreSpec>,
+    Body(request): Body<RestoreRequest>,
 ) -> HandlerResult {
+    let (spec, nodes) = request.into_parts();
+    // A clone is placed later, from the stored command alone.
+    if !nodes.is_empty() {
+        return Err(Failure::invalid("a clone cannot be placed on given nodes")
+            .remedy("omit `nodes`, or create a snapshot and restore it with `nodes`"));
+    }
     name::check(name::Kind::Volume, &spec.name).map_err(Failure::invalid)?;
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;

@@ -61,6 +61,10 @@ pub struct VolumeRequest {
     /// Encrypts the volume: its data key, wrapped by the client. A repeated request keeps the first one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// Places the replicas only on these nodes, at most 4096. A name of no storage node has no effect. Applies
+    /// only at creation and is not stored with the volume. Default: any node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
 }
 
 impl From<VolumeSpec> for VolumeRequest {
@@ -79,6 +83,7 @@ impl From<VolumeSpec> for VolumeRequest {
             tenant: spec.tenant,
             sector_size: None,
             wrapped_key: None,
+            nodes: Vec::new(),
         }
     }
 }
@@ -101,6 +106,16 @@ pub struct VolumeDetails {
     /// The data key, wrapped with a key that the cluster does not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// The attached, online nodes on which the device is open. Nodes report the use of a device only if the
+    /// volume has the property `stor/drbd-name`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open_on: Vec<String>,
+    /// The attached, online nodes on which the device is not open. The use on a node in neither list is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idle_on: Vec<String>,
+    /// Whether the volume was deleted and is kept only for its snapshots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retired: bool,
 }
 
 impl VolumeDetails {
@@ -111,6 +126,9 @@ impl VolumeDetails {
             sector_size,
             encrypted: wrapped_key.is_some(),
             wrapped_key,
+            open_on: Vec::new(),
+            idle_on: Vec::new(),
+            retired: false,
         }
     }
 }

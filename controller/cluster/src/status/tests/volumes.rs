@@ -215,3 +215,56 @@ fn unverified_volume_reason_omits_the_pending_attach() {
         "{reason}"
     );
 }
+
+#[test]
+fn device_use_is_listed_for_current_attachments_on_online_nodes() {
+    use stor_proto::satellite::DeviceUse;
+    let uses = |volume: &row::Volume, observed: Observations| {
+        let details = status::volume_details(volume, &observed);
+        format!("{}/{}", details.open_on.join(","), details.idle_on.join(","))
+    };
+    let (mut volume, mut cluster) = (volume(), Cluster::new());
+    let json = serde_json::to_value(status::volume_details(&volume, &cluster.observations())).unwrap();
+    assert!(
+        ["open_on", "idle_on", "retired"]
+            .iter()
+            .all(|key| json.get(key).is_none())
+    );
+
+    cluster.k1.engines[0].set_device_use(DeviceUse::Idle);
+    cluster.s1.engines = vec![EngineStatus {
+        epoch: 0,
+        attachment: 7,
+        device_use: DeviceUse::Open.into(),
+        ..engine(EngineState::Serving)
+    }];
+    assert_eq!(uses(&volume, cluster.observations()), "/k1", "s1 is not attached");
+    let secondary = |number| row::Attachment {
+        number,
+        ..self::volume().attachment.unwrap()
+    };
+    volume.secondaries.insert("s1".into(), secondary(8));
+    assert_eq!(
+        uses(&volume, cluster.observations()),
+        "/k1",
+        "s1 reports an earlier attachment"
+    );
+    volume.secondaries.insert("s1".into(), secondary(7));
+    assert_eq!(uses(&volume, cluster.observations()), "s1/k1");
+    assert_eq!(uses(&volume, cluster.without("s1")), "/k1");
+    volume.row.view.epoch = Epoch(4);
+    assert_eq!(
+        uses(&volume, cluster.observations()),
+        "s1/",
+        "k1 reports an earlier epoch"
+    );
+    (volume.row.owner, volume.attachment) = (Some("s1".into()), volume.secondaries.remove("s1"));
+    assert_eq!(
+        uses(&volume, cluster.observations()),
+        "s1/",
+        "s1 is being promoted"
+    );
+
+    volume.deletion_deferred = true;
+    assert!(status::volume_details(&volume, &cluster.observations()).retired);
+}
