@@ -101,6 +101,9 @@ pub(crate) enum TenantVerb {
         /// Days until the token expires [default: never]
         #[arg(long, value_name = "DAYS", value_parser = parse::token_days)]
         days: Option<u32>,
+        /// Let LINSTOR clients in this network act as the token without its secret; repeatable
+        #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+        network: Vec<String>,
         /// Write the token to this new file, readable only by its owner, instead of printing it
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
         file: Option<PathBuf>,
@@ -189,6 +192,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             name,
             called,
             days,
+            network,
             file,
         } => {
             let spec = TokenSpec {
@@ -198,7 +202,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 tenant: Some(name),
                 nonce: None,
             };
-            token::create_and_output(context, &spec, file.as_deref()).await
+            token::create_and_output(context, spec, network, file.as_deref()).await
         }
         TenantVerb::JoinToken { name } => join_token(context, &name).await,
     }

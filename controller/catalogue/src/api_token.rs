@@ -1,10 +1,11 @@
 //! API tokens and their roles.
 
 use serde::{Deserialize, Serialize};
-use sqlx::SqliteConnection;
+use sqlx::sqlite::SqliteRow;
+use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
-use crate::query::{Loading, from_columns, integer};
+use crate::query::{Loading, integer, json};
 
 /// The permissions of an API token. From `Viewer` on, each role includes the permissions of the roles before
 /// it.
@@ -62,6 +63,9 @@ pub struct NewApiToken {
     /// The tenant that owns the token, for [`Role::Tenant`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// The source networks, each as the text of a [`crate::source_network::Network`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<String>,
 }
 
 /// A stored API token.
@@ -81,20 +85,27 @@ pub struct ApiToken {
     pub expires: Option<String>,
     /// The tenant that owns the token, if any.
     pub tenant: Option<String>,
+    /// The source networks.
+    pub networks: Vec<String>,
     /// Index of the log entry that created the token.
     pub revision: u64,
 }
 
-from_columns!(ApiToken {
-    name,
-    id,
-    secret,
-    role,
-    created,
-    expires,
-    tenant,
-    revision
-});
+impl FromRow<'_, SqliteRow> for ApiToken {
+    fn from_row(row: &SqliteRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            name: row.try_get("name")?,
+            id: row.try_get("id")?,
+            secret: row.try_get("secret")?,
+            role: row.try_get("role")?,
+            created: row.try_get("created")?,
+            expires: row.try_get("expires")?,
+            tenant: row.try_get("tenant")?,
+            networks: json(row, "networks")?,
+            revision: row.try_get("revision")?,
+        })
+    }
+}
 
 impl ApiToken {
     /// Whether the token has expired at time `at` (RFC 3339 in UTC, as in commands).

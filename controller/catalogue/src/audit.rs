@@ -148,6 +148,8 @@ impl Subject {
             }
             Action::StartImport { new, .. } => named(&new.name, String::new()),
             Action::StartExport { snapshot, .. } => named(&snapshot.volume, format!("@{}", snapshot.name)),
+            Action::SetAnnotation(write) => Some(Self::Name(write.kind.object(&write.name).name)),
+            Action::DeleteAnnotation { kind, name, .. } => Some(Self::Name(kind.object(name).name)),
             Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),
             _ => None,
         }

@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = ENGINE_ROLLOUTS;
+pub const NEWEST: u32 = ANNOTATIONS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -45,3 +45,9 @@ pub const ENGINE_ROLLOUTS: u32 = 10;
 
 /// A node records whether it can rejoin, and a tenant's offline node can expire.
 pub const NODE_EXPIRY: u32 = 10;
+
+/// Clients can store annotations.
+pub const ANNOTATIONS: u32 = 11;
+
+/// An API token can have source networks.
+pub const SOURCE_NETWORKS: u32 = 11;

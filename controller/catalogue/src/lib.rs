@@ -7,6 +7,7 @@
 //!
 //! State that satellites observe (heartbeats, free space, progress) is not stored here.
 
+pub mod annotation;
 pub mod api_token;
 mod apply;
 pub mod audit;
@@ -23,6 +24,7 @@ pub mod row;
 pub mod schedule;
 pub mod scrub;
 pub mod snapshot;
+pub mod source_network;
 mod sql;
 pub mod tenant;
 #[cfg(test)]

@@ -69,6 +69,10 @@ pub enum Kind {
     BackupJob,
     /// An import or an export; named by its ID.
     Transfer,
+    /// An annotation; named `KIND/NAME`.
+    Annotation,
+    /// A source network of an API token.
+    Network,
 }
 
 impl Kind {
@@ -91,6 +95,8 @@ impl Kind {
             Self::Backup => "backup",
             Self::Transfer => "transfer",
             Self::BackupJob => "backup job",
+            Self::Annotation => "annotation",
+            Self::Network => "network",
         }
     }
 }

@@ -54,10 +54,22 @@ statements! {
         (SELECT id FROM join_tokens WHERE role = ?1 AND name = ?2 ORDER BY expires DESC, id LIMIT ?3)";
     DELETE_TOKENS = "DELETE FROM join_tokens WHERE role = ? AND name = ?";
     DELETE_ALL_TOKENS = "DELETE FROM join_tokens";
-    API_TOKENS = "SELECT name, id, secret, role, created, expires, tenant, revision FROM api_tokens WHERE name > ? \
-        ORDER BY name LIMIT ?";
-    API_TOKEN = "SELECT name, id, secret, role, created, expires, tenant, revision FROM api_tokens WHERE name = ?";
-    API_TOKEN_BY_ID = "SELECT name, id, secret, role, created, expires, tenant, revision FROM api_tokens WHERE id = ?";
+    API_TOKENS = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+        (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
+        FROM api_tokens t WHERE t.name > ? ORDER BY t.name LIMIT ?";
+    API_TOKEN = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+        (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
+        FROM api_tokens t WHERE t.name = ?";
+    API_TOKEN_BY_ID = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+        (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
+        FROM api_tokens t WHERE t.id = ?";
+    /// The parameters are a JSON list of networks, in order of preference, and the current time.
+    API_TOKEN_BY_NETWORK = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+        (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
+        FROM json_each(?) j CROSS JOIN source_networks n ON n.network = j.value \
+        CROSS JOIN api_tokens t ON t.name = n.token WHERE t.expires IS NULL OR t.expires > ? ORDER BY j.key LIMIT 1";
+    SOURCE_NETWORK_TOKEN = "SELECT token FROM source_networks WHERE network = ?";
+    ADD_SOURCE_NETWORK = "INSERT INTO source_networks (network, token) VALUES (?, ?) ON CONFLICT DO NOTHING";
     COUNT_API_TOKENS = "SELECT COUNT(*) FROM api_tokens";
     ADD_API_TOKEN = "INSERT INTO api_tokens (name, id, secret, role, created, expires, tenant, authority, revision) \
         VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
@@ -620,6 +632,29 @@ statements! {
             json_group_array(json_array(replica, node, milestone)), NULL) FROM replicas WHERE volume = v.id) END \
         FROM json_each(?) i LEFT JOIN volumes v ON v.id = i.value LEFT JOIN attachments a ON a.volume = v.id \
         WHERE v.id IS NOT NULL OR EXISTS (SELECT 1 FROM snapshots WHERE volume = i.value)";
+
+    /// `?3` is the tenant that reads, or NULL.
+    ANNOTATION = "SELECT name, tenant, keep, created, revision, bytes, value FROM annotations \
+        WHERE kind = ?1 AND name = ?2 AND (?3 IS NULL OR tenant = ?3 OR kind IN ('class', 'pool') \
+        OR (kind = 'node' AND EXISTS (SELECT 1 FROM nodes n WHERE n.name = ?2 AND n.tenant = ?3)))";
+    /// The second parameter is a JSON list of names.
+    ANNOTATIONS = "SELECT name, tenant, keep, created, revision, bytes, value FROM annotations \
+        WHERE kind = ? AND name IN (SELECT j.value FROM json_each(?) j) ORDER BY name";
+    ANNOTATION_SIZES = "SELECT name, bytes FROM annotations WHERE kind = ? AND name > ? ORDER BY name LIMIT ?";
+    TENANT_ANNOTATION_SIZES = "SELECT name, bytes FROM annotations WHERE tenant = ? AND kind = ? AND name > ? \
+        ORDER BY name LIMIT ?";
+    TENANT_NODE_ANNOTATION_SIZES = "SELECT a.name, a.bytes FROM annotations a JOIN nodes n ON n.name = a.name \
+        WHERE n.tenant = ? AND a.kind = ? AND a.name > ? ORDER BY a.name LIMIT ?";
+    /// `?` is a tenant, or empty for the annotations without one.
+    ANNOTATION_BYTES = "SELECT bytes FROM totals WHERE kind = 'annotations' AND name = ?";
+    /// Not `REPLACE`, which would skip the trigger that subtracts the old row from the total.
+    SET_ANNOTATION = "INSERT INTO annotations (kind, name, tenant, keep, created, revision, bytes, value) \
+        VALUES (?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (kind, name) DO UPDATE SET tenant = excluded.tenant, \
+        keep = excluded.keep, created = excluded.created, revision = excluded.revision, bytes = excluded.bytes, \
+        value = excluded.value";
+    DELETE_ANNOTATION = "DELETE FROM annotations WHERE kind = ? AND name = ?";
+    VOLUME_TENANT = "SELECT tenant FROM volumes WHERE name = ?";
+    SNAPSHOT_TENANT = "SELECT tenant FROM snapshots WHERE volume_name = ? AND name = ? ORDER BY queued DESC LIMIT 1";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";
     COUNT_REPLICAS = "SELECT COUNT(*) FROM replicas";

@@ -123,6 +123,15 @@ impl Failure {
         }
     }
 
+    /// Reports a revision mismatch as a conflict. The status 412 is for the `If-Match` header, and not for a
+    /// revision in the body.
+    pub(super) fn without_precondition(mut self) -> Self {
+        if self.problem.status == StatusCode::PRECONDITION_FAILED.as_u16() {
+            self.problem.status = StatusCode::CONFLICT.as_u16();
+        }
+        self
+    }
+
     /// Names the caller in the audit log entry of a denied request.
     pub(super) fn denied_to(mut self, actor: String) -> Self {
         self.actor = Some(actor);
@@ -146,7 +155,9 @@ impl Failure {
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
             Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
             Kind::Transfer => "a transfer ends when its client is silent; start it again".to_owned(),
-            Kind::Cluster | Kind::JoinToken | Kind::Tenant => String::new(),
+            Kind::Cluster | Kind::JoinToken | Kind::Tenant | Kind::Annotation | Kind::Network => {
+                String::new()
+            }
         };
         let object = Object::new(kind, name.as_ref());
         let mut failure = Self::part_not_found(&object.to_string()).remedy(remedy);
@@ -341,6 +352,10 @@ impl From<Rejected> for Failure {
                     "choose another name, or delete the existing token first: storctl token delete NAME"
                 }
                 Kind::Backup => "choose another name, or delete the existing backup first",
+                Kind::Annotation => "choose another name",
+                Kind::Network => {
+                    "choose a wider or narrower network, or delete that token first: storctl token delete NAME"
+                }
                 Kind::Node
                 | Kind::Remote
                 | Kind::BackupJob
@@ -377,6 +392,8 @@ impl From<Rejected> for Failure {
                     }
                     Kind::Class
                     | Kind::Backup
+                    | Kind::Annotation
+                    | Kind::Network
                     | Kind::BackupJob
                     | Kind::Transfer
                     | Kind::Attachment
@@ -394,6 +411,8 @@ impl From<Rejected> for Failure {
             Rejected::Quota { object, .. } => {
                 Self::conflict("quota", title).remedy(if object.kind == Kind::Node {
                     "detach a volume that is not needed on this node, or attach the volume on another node"
+                } else if object.kind == Kind::Annotation {
+                    "delete or shorten annotations that are not needed"
                 } else {
                     "delete volumes or snapshots that are not needed, or ask an administrator to raise the \
                  quota: storctl tenant set NAME --quota SIZE"

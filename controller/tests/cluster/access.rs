@@ -13,7 +13,7 @@ use stor_pki::AccessToken;
 
 use crate::controllers::{Controller, TEST_TIMEOUT, cluster, http_client, node, pool, trust, until};
 
-async fn token(client: &Client, name: &str, role: TokenRole) -> String {
+pub(crate) async fn token(client: &Client, name: &str, role: TokenRole) -> String {
     let spec = TokenSpec {
         name: name.into(),
         role,
@@ -196,6 +196,7 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
         expires: Some("2020-01-01T00:00:00.000Z".into()),
         ca_fingerprint: None,
         tenant: None,
+        networks: Vec::new(),
     };
     let proposed = controllers[0]
         .running

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::{Method, Response, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 use stor_api::client::Client;
 use stor_api::objects::{ClassSpec, VolumeState};
 use stor_api::problem::Problem;
@@ -61,6 +61,8 @@ fn plausible_values(field: &str) -> &'static [&'static str] {
         "class" => &["gold", "silver"],
         "controller" => &["c1"],
         "remote" => &["gold", "gold", "silver"],
+        "kind" => &["volume", "class", "cluster", "pool"],
+        "revision" => &["0"],
         "url" => &["file:///backups"],
         "schedule" => &["gold", "db1"],
         "cron" => &["0 2 1 1 *", "0 2 30 2 *"],
@@ -493,6 +495,21 @@ async fn random_requests_cause_no_server_errors() {
     for id in &TRANSFERS[..3] {
         let request = ImportRequest::new((*id).to_owned(), spec(&format!("import-{id}")).into());
         controllers[0].client().start_import(&request).await.unwrap();
+    }
+    // Random requests rarely create an object and then name it again.
+    let create = async |path: &str, body: Value| {
+        let url = format!("{}/api/v1/{path}", controllers[0].url());
+        let response = controllers[0].http().post(url).json(&body).send().await;
+        assert_eq!(response.unwrap().status(), 201, "{path}");
+    };
+    for name in plausible_values("name") {
+        for kind in ["volume", "class", "cluster"] {
+            create(&format!("annotations/{kind}/{name}"), json!({ "value": {} })).await;
+        }
+    }
+    for name in ["default", "0", "db1"] {
+        create("tenants", json!({ "name": name })).await;
+        create("tokens", json!({ "name": name, "role": "viewer" })).await;
     }
     let coverage = send_many(&controllers[0], RequestGenerator::new(1, false)).await;
     let all = operations().0.len();

@@ -9,6 +9,7 @@
 )]
 
 mod access;
+mod annotations;
 mod api;
 mod api_fuzz;
 mod backup_restore;
@@ -29,6 +30,7 @@ mod satellite;
 mod schedules;
 mod scrubs;
 mod sessions;
+mod source_networks;
 mod tenant_isolation;
 mod tenants;
 mod transports;

@@ -17,8 +17,8 @@ use crate::tenants::{attached, join_tenant_node, sized, tenant_token};
 
 const GIB: u64 = 1 << 30;
 
-/// Creates a tenant with a node, an attached volume and a snapshot. Returns the tenant's token and the node's
-/// satellite.
+/// Creates a tenant with a node, an attached volume, an annotation and a snapshot. Returns the tenant's token and
+/// the node's satellite.
 pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) -> (String, Satellite) {
     let token = tenant_token(controllers, tenant, 5, 10 * GIB).await;
     let client = bearer(controllers[0].url(), &token);
@@ -31,6 +31,10 @@ pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) ->
     })
     .await;
     client.attach(&volume, &attached(&node)).await.unwrap();
+    let url = format!("{}/api/v1/annotations/volume/{volume}", controllers[0].url());
+    let annotate = http_client().build().unwrap().post(url).bearer_auth(&token);
+    let annotated = annotate.json(&json!({ "value": { "of": tenant } })).send().await;
+    assert_eq!(annotated.unwrap().status(), 201);
     let snapshot = SnapshotSpec {
         volume,
         name: format!("name-{tenant}"),
@@ -76,6 +80,8 @@ impl Operation<'_> {
         let part = |part: &str| match part.trim_matches(['{', '}']) {
             "tenant" | "token" if part.starts_with('{') => tenant.to_owned(),
             "pool" => "sp01".to_owned(),
+            "kind" => "volume".to_owned(),
+            "name" if self.path.contains("{kind}") => format!("volume-{tenant}"),
             name if part.starts_with('{') => format!("{name}-{tenant}"),
             _ => part.to_owned(),
         };
@@ -86,6 +92,7 @@ impl Operation<'_> {
         let schema = &self.definition["requestBody"]["content"]["application/json"]["schema"]["$ref"];
         let (volume, node) = (format!("volume-{tenant}"), format!("node-{tenant}"));
         Some(match schema.as_str()?.rsplit('/').next()? {
+            "AnnotationSpec" => json!({ "value": {} }),
             "AttachmentSpec" => json!({ "node": node, "transport": "socket" }),
             "SnapshotsSpec" => json!({ "snapshots": [{ "volume": volume, "name": "later" }] }),
             "RestoreSpec" => json!({ "name": "copy-beta", "replicas": 5 }),
@@ -156,6 +163,15 @@ impl BetaClient<'_> {
     /// object.
     async fn check_operation(&self, operation: &Operation<'_>) -> bool {
         let (method, path) = (&operation.method, operation.path);
+        if operation.definition["operationId"] == "annotations_set" {
+            // The object of an annotation need not exist. As when it creates a volume, a tenant learns that the
+            // name is in use, and nothing else.
+            let body = operation.body("alpha");
+            let (status, text) = self.send(method, &operation.path("alpha"), body.as_ref()).await;
+            assert_eq!(status, 409, "{text}");
+            assert!(!text.replace("volume-alpha", "").contains("alpha"), "{text}");
+            return true;
+        }
         let status = self
             .assert_hidden(
                 method,
@@ -167,7 +183,7 @@ impl BetaClient<'_> {
             assert_eq!(status, 403, "{method} {path}");
             return false;
         }
-        let named = path.contains('{');
+        let named = path.contains('{') && !path.ends_with("{kind}");
         if named {
             assert_eq!(status, 404, "{method} {path}");
         }
@@ -177,7 +193,7 @@ impl BetaClient<'_> {
             .flatten();
         let filters = parameters.filter_map(|one| one["name"].as_str());
         for filter in filters.filter(|name| !named && ["volume", "node"].contains(name)) {
-            let filtered = |tenant: &str| format!("{path}?{filter}={filter}-{tenant}");
+            let filtered = |tenant: &str| format!("{}?{filter}={filter}-{tenant}", operation.path(tenant));
             self.assert_hidden(method, filtered, |_| None).await;
         }
         // Responses about beta's own objects must not mention alpha either.

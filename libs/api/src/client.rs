@@ -36,6 +36,7 @@ mod node;
 mod read;
 mod schedule;
 mod settings;
+mod token;
 mod transfer;
 mod write;
 

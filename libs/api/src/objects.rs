@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+mod annotation;
 mod backup;
 mod engine;
 mod enrollment;
@@ -21,6 +22,7 @@ mod tenant;
 mod token;
 mod volume;
 
+pub use annotation::Annotation;
 pub use backup::{Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME};
 pub use engine::{
     Engine, EngineIssue, EngineRollbackSpec, EngineRollout, EngineRolloutState, EngineUpgradeSpec,
@@ -42,11 +44,11 @@ pub use schedule::{
 };
 pub use settings::{ClassChange, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SILENCE_TIMEOUT_MS, ReplicaCountChange};
 pub use snapshot::{
-    RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,
-    SnapshotState, SnapshotsSpec,
+    RestoreRequest, RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart,
+    SnapshotSpec, SnapshotState, SnapshotsSpec,
 };
 pub use tenant::{Tenant, TenantChange, TenantSpec};
-pub use token::{Audited, Identity, NewToken, Token, TokenRole, TokenSpec};
+pub use token::{Audited, Identity, NewToken, Token, TokenDetails, TokenRequest, TokenRole, TokenSpec};
 pub use volume::{
     Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, Deletion, Limits,
     PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use stor_api::client::Wish;
-use stor_api::objects::{Audited, Token, TokenRole, TokenSpec};
+use stor_api::objects::{Audited, NewToken, TokenDetails, TokenRequest, TokenRole, TokenSpec};
 
 use crate::commands::completion;
 use crate::commands::event::short_time;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Column, Table};
-use crate::output::{Done, confirm};
+use crate::output::{Done, confirm, note};
 use crate::parse;
 
 mod renew;
@@ -32,6 +32,9 @@ pub(crate) enum TokenVerb {
         /// Days until the token expires [default: never]
         #[arg(long, value_name = "DAYS", value_parser = parse::token_days)]
         days: Option<u32>,
+        /// Let LINSTOR clients in this network act as the token without its secret; repeatable
+        #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+        network: Vec<String>,
         /// Write the token to this new file, readable only by its owner, instead of printing it
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
         file: Option<PathBuf>,
@@ -77,12 +80,15 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
             name,
             role,
             days,
+            network,
             file,
-        } => create(context, name, role, days, file.as_deref()).await,
+        } => create(context, name, role, days, network, file.as_deref()).await,
         TokenVerb::Renew => renew::renew(context).await,
-        TokenVerb::List => context
-            .out
-            .list(context.client.tokens().await?, "no tokens found", table),
+        TokenVerb::List => context.out.list(
+            context.client.tokens_with_details().await?,
+            "no tokens found",
+            table,
+        ),
         TokenVerb::Delete { names } => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)
@@ -113,6 +119,7 @@ async fn create(
     name: String,
     role: Role,
     days: Option<u32>,
+    networks: Vec<String>,
     file: Option<&Path>,
 ) -> Result<(), Failure> {
     let role = match role {
@@ -127,24 +134,27 @@ async fn create(
         tenant: None,
         nonce: None,
     };
-    create_and_output(context, &spec, file).await
+    create_and_output(context, spec, networks, file).await
 }
 
 /// Creates a token, and prints it or writes it to `file`.
 pub(crate) async fn create_and_output(
     context: &Context,
-    spec: &TokenSpec,
+    spec: TokenSpec,
+    networks: Vec<String>,
     file: Option<&Path>,
 ) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::CreateToken(spec)).await? {
-        return Ok(());
+    let mut request = TokenRequest::from(spec);
+    request.networks = networks;
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_token(&request).await?);
     }
     let validity = |expires: Option<&String>| match expires {
         Some(expires) => format!("until {}", short_time(expires)),
         None => "until it is deleted".to_owned(),
     };
     let Some(path) = file else {
-        let token = context.client.create_token(spec).await?;
+        let token = create_and_warn(context, &request).await?;
         context.out.object(&token, |token| format!("{}\n", token.token))?;
         context.out.remark(&format!(
             "save the token in a file and pass its path in STOR_TOKEN_FILE or with --token-file; the token \
@@ -163,12 +173,12 @@ pub(crate) async fn create_and_output(
         .mode(0o600)
         .open(path)
         .map_err(write_failure)?;
-    let result = context.client.create_token(spec).await;
+    let result = create_and_warn(context, &request).await;
     let token = match result {
         Ok(token) => token,
         Err(error) => {
             std::fs::remove_file(path).map_err(write_failure)?;
-            return Err(error.into());
+            return Err(error);
         }
     };
     writeln!(file, "{}", token.token)
@@ -185,15 +195,29 @@ pub(crate) async fn create_and_output(
     )
 }
 
-fn table(tokens: &[Token]) -> Table {
+/// Creates a token, and warns if it has source networks.
+async fn create_and_warn(context: &Context, request: &TokenRequest) -> Result<NewToken, Failure> {
+    let token = context.client.create_token_with(request).await?;
+    if !request.networks.is_empty() {
+        note(&format!(
+            "warning: every client in {} gets the role {} on the LINSTOR API without a secret",
+            request.networks.join(", "),
+            request.role.word()
+        ));
+    }
+    Ok(token)
+}
+
+fn table(tokens: &[TokenDetails]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("ROLE"),
         Column::optional("TENANT"),
         Column::left("CREATED"),
         Column::left("EXPIRES"),
+        Column::optional("NETWORKS"),
     ]);
-    for token in tokens {
+    for TokenDetails { token, networks, .. } in tokens {
         let expires = token
             .expires_at
             .as_deref()
@@ -204,6 +228,7 @@ fn table(tokens: &[Token]) -> Table {
             token.tenant.clone().unwrap_or_default().into(),
             short_time(&token.created).into(),
             expires.into(),
+            networks.join(", ").into(),
         ]);
     }
     table

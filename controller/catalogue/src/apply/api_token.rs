@@ -2,6 +2,7 @@
 
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::api_token::{self, NewApiToken};
+use crate::feature_version::SOURCE_NETWORKS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::sql;
@@ -12,6 +13,9 @@ const MAX_API_TOKENS: u64 = 10_000;
 impl Apply<'_> {
     pub(super) async fn add_api_token(&mut self, new: &NewApiToken) -> ApplyResult {
         let object = Object::new(Kind::Token, &new.name);
+        if !new.networks.is_empty() {
+            self.require_feature_version(SOURCE_NETWORKS, &object)?;
+        }
         if let Some(found) = api_token::token(self.conn, &new.name).await? {
             // The same token again: the request is a retry after a lost response.
             if found.id == new.id && found.secret == new.secret {
@@ -28,6 +32,7 @@ impl Apply<'_> {
         if let Some(tenant) = &new.tenant {
             self.require_tenant(tenant).await?;
         }
+        self.require_unused_networks(&new.networks).await?;
         let count: u64 = sqlx::query_scalar(sql::COUNT_API_TOKENS)
             .fetch_one(&mut *self.conn)
             .await?;
@@ -51,17 +56,43 @@ impl Apply<'_> {
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
+        for network in &new.networks {
+            sqlx::query(sql::ADD_SOURCE_NETWORK)
+                .bind(network)
+                .bind(&new.name)
+                .execute(&mut *self.conn)
+                .await?;
+        }
         let until = match &new.expires {
             Some(expires) => format!("until {expires}"),
             None => "until it is deleted".to_owned(),
         };
+        let networks = match new.networks.as_slice() {
+            [] => String::new(),
+            networks => format!(" for the source networks {}", networks.join(", ")),
+        };
         let message = format!(
-            "A token with role {} was created; it is valid {until}.",
+            "A token with role {} was created{networks}; it is valid {until}.",
             new.role.word()
         );
         self.event(Severity::Info, "token-made", &object, &message)
             .await?;
         Ok(Outcome::Created)
+    }
+
+    async fn require_unused_networks(&mut self, networks: &[String]) -> ApplyResult<()> {
+        for network in networks {
+            let token: Option<String> = sqlx::query_scalar(sql::SOURCE_NETWORK_TOKEN)
+                .bind(network)
+                .fetch_optional(&mut *self.conn)
+                .await?;
+            if let Some(token) = token {
+                let object = Object::new(Kind::Network, network);
+                let difference = format!("it is mapped to token {token}");
+                return Err(Rejected::Exists { object, difference }.into());
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn delete_api_token(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {

@@ -3,6 +3,7 @@
 //! writing would begin.
 
 mod accept_rollback;
+mod annotation;
 mod api_token;
 mod attachment;
 mod audit;
@@ -204,6 +205,10 @@ impl Apply<'_> {
             }
             Action::AddApiToken(new) => Box::pin(self.add_api_token(new)),
             Action::DeleteApiToken { name, expect } => Box::pin(self.delete_api_token(name, *expect)),
+            Action::SetAnnotation(write) => Box::pin(self.set_annotation(write)),
+            Action::DeleteAnnotation { kind, name, expect } => {
+                Box::pin(self.delete_annotation(*kind, name, *expect))
+            }
             Action::CreateTenant(spec) => Box::pin(self.create_tenant(spec)),
             Action::ChangeTenant { spec, expect } => Box::pin(self.change_tenant(spec, *expect)),
             Action::DeleteTenant { name, expect } => Box::pin(self.delete_tenant(name, *expect)),

@@ -18,6 +18,7 @@ use stor_replication::volume_row::Change;
 use uuid::Uuid;
 
 use super::tenant::StoredTenantSpec;
+use crate::annotation::{AnnotationKind, AnnotationWrite};
 use crate::api_token::NewApiToken;
 use crate::ca::CaRotation;
 pub use attach::{Attach, Purpose, SecondaryChange};
@@ -855,5 +856,16 @@ pub enum Action {
     CancelBackupJob {
         /// Job ID.
         id: Uuid,
+    },
+    /// Creates or replaces an annotation.
+    SetAnnotation(AnnotationWrite),
+    /// Deletes an annotation.
+    DeleteAnnotation {
+        /// The kind of the object.
+        kind: AnnotationKind,
+        /// The name of the object.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
     },
 }

@@ -81,6 +81,7 @@ pub(crate) async fn assert_totals_are_exact(conn: &mut SqliteConnection) {
         UNION SELECT 'class', class, COUNT(*), 0 FROM v WHERE class NOTNULL GROUP BY 2 \
         UNION SELECT 'tenant', tenant, COUNT(*), SUM(bytes) FROM v WHERE tenant NOTNULL GROUP BY 2 \
         UNION SELECT 'snapshots', tenant, COUNT(*), 0 FROM snapshots WHERE tenant NOTNULL GROUP BY 2 \
+        UNION SELECT 'annotations', COALESCE(tenant, ''), COUNT(*), SUM(bytes) FROM annotations GROUP BY 2 \
         UNION SELECT 'audit', '', COUNT(*), 0 FROM audit GROUP BY 2), \
         kept AS (SELECT * FROM pool_totals UNION SELECT * FROM totals) \
         SELECT * FROM (SELECT * FROM exact EXCEPT SELECT * FROM kept) \

@@ -20,6 +20,7 @@ use super::tenant::StoredTenantSpec;
 use super::*;
 use crate::feature_version::NEWEST;
 
+mod annotations;
 mod audit_log;
 mod clones;
 mod divergent_replicas;
@@ -41,6 +42,7 @@ mod scale;
 mod schedules;
 mod snapshot_replicas;
 mod snapshots;
+mod source_networks;
 mod view;
 mod volume_settings;
 

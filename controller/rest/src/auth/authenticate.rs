@@ -1,10 +1,11 @@
 //! Authentication of API requests.
 //!
-//! The controller that receives a request identifies the [`Caller`] by the local socket or by an API token
-//! ([`super::token_cache`]), and forwards that identity to the leader with the request.
+//! The controller that receives a request identifies the [`Caller`] by the local socket, by an API token
+//! ([`super::token_cache`]) or by its source network, and forwards that identity to the leader with the request.
 
 use std::net::IpAddr;
 
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,9 @@ pub(super) enum Principal {
     Controller(String),
     /// The id of an API token whose secret was verified.
     Token(String),
+    /// The address of a client that sent no token. The leader maps it to a token, because the cache of another
+    /// controller may lack a longer prefix, or still hold a deleted token.
+    Address(IpAddr),
 }
 
 /// The authenticated sender of a request, and its origin.
@@ -55,10 +59,22 @@ impl Caller {
         }
     }
 
+    /// Returns the caller for a credential that this controller has verified.
+    pub(crate) fn verified(controller_name: &str, credential: &Credential, peer: Option<Peer>) -> Self {
+        let principal = match credential {
+            Credential::LocalSocket => Principal::Local(controller_name.to_owned()),
+            Credential::Token(token) => Principal::Token(token.id.to_string()),
+            Credential::Address(address) => Principal::Address(*address),
+        };
+        let origin = origin(peer);
+        Self { principal, origin }
+    }
+
     /// Returns the key under which per-client limits count this caller.
     pub(crate) fn client_key(&self) -> String {
         match &self.principal {
             Principal::Local(name) | Principal::Controller(name) | Principal::Token(name) => name.to_owned(),
+            Principal::Address(address) => address.to_string(),
         }
     }
 
@@ -89,7 +105,7 @@ impl Caller {
 pub(crate) fn token_of(headers: &HeaderMap) -> Option<String> {
     match Caller::of_headers(headers)?.principal {
         Principal::Token(id) => Some(id),
-        Principal::Local(_) | Principal::Controller(_) => None,
+        Principal::Local(_) | Principal::Controller(_) | Principal::Address(_) => None,
     }
 }
 
@@ -104,16 +120,22 @@ pub(super) fn missing_token() -> Failure {
     )
 }
 
-/// Returns the 401 response for an invalid token.
-pub(crate) fn invalid_token_response() -> Response {
-    challenge(invalid_token())
-}
-
-pub(super) fn invalid_token() -> Failure {
+pub(crate) fn invalid_token() -> Failure {
     unauthorized("the API token is unknown, expired or revoked").remedy(
         "an administrator can list the tokens with `storctl token list` and create one with `storctl token \
          create`",
     )
+}
+
+pub(crate) fn unmapped_address(address: IpAddr) -> Failure {
+    let address = address.to_canonical();
+    unauthorized(&format!(
+        "authentication required: no API token was provided, and {address} is not in the network of a token"
+    ))
+    .remedy(format!(
+        "send an API token over TLS, or let an administrator grant a role to this address: `storctl token \
+         create NAME --role ROLE --network {address}`"
+    ))
 }
 
 fn tls_required() -> Failure {
@@ -145,37 +167,74 @@ pub(crate) fn origin(peer: Option<Peer>) -> String {
     }
 }
 
-/// Authenticates the sender of a request. `verify` checks the secret of a token and returns the token's id.
-pub(crate) async fn caller<F: Future<Output = Result<String, Response>>>(
-    controller_name: &str,
-    verify: impl FnOnce(AccessToken) -> F,
-    peer: Option<Peer>,
-    headers: &HeaderMap,
-) -> Result<Caller, Response> {
-    if matches!(peer, Some(Peer::Plain(_))) {
-        return Err(tls_required().into_response());
-    }
-    let (local, origin) = (matches!(peer, Some(Peer::Local)), origin(peer));
-    let principal = match headers.get(header::AUTHORIZATION) {
-        None if local => Principal::Local(controller_name.to_owned()),
-        None => return Err(challenge(missing_token())),
-        Some(authorization) => {
+/// What a request offers for its authentication.
+#[derive(Debug)]
+pub(crate) enum Credential {
+    /// The request came through the local socket.
+    LocalSocket,
+    /// An API token, whose secret is not verified yet.
+    Token(AccessToken),
+    /// The source address, which must be in the network of a token.
+    Address(IpAddr),
+}
+
+/// Returns the credential of a request. Only a request without an `Authorization` header can use its address.
+pub(crate) fn credential(request: &Request, may_use_address: bool) -> Result<Credential, Failure> {
+    let authorization = request.headers().get(header::AUTHORIZATION);
+    match (request.extensions().get::<Peer>(), authorization) {
+        (Some(Peer::Remote(address) | Peer::Plain(address)), None) if may_use_address => {
+            Ok(Credential::Address(*address))
+        }
+        (Some(Peer::Plain(_)), _) => Err(tls_required()),
+        (Some(Peer::Local), None) => Ok(Credential::LocalSocket),
+        (_, None) => Err(missing_token()),
+        (_, Some(authorization)) => {
             let token = authorization
                 .to_str()
                 .ok()
                 .and_then(|text| text.strip_prefix("Bearer "));
-            let token = token.and_then(|text| text.parse::<AccessToken>().ok());
-            let token = token.ok_or_else(invalid_token_response)?;
-            Principal::Token(verify(token).await?)
+            let token = token.and_then(|text| text.parse().ok());
+            token.map(Credential::Token).ok_or_else(invalid_token)
         }
-    };
-    Ok(Caller { principal, origin })
+    }
 }
 
-/// Builds a 401 response with the mandatory `WWW-Authenticate` header (RFC 9110, 11.6.1).
-fn challenge(failure: Failure) -> Response {
+/// Builds the response to a failed authentication. A 401 has the mandatory `WWW-Authenticate` header (RFC 9110,
+/// 11.6.1).
+pub(crate) fn challenge(failure: Failure) -> Response {
     let mut response = failure.into_response();
-    let bearer = HeaderValue::from_static("Bearer");
-    response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);
+    if response.status() == StatusCode::UNAUTHORIZED {
+        let bearer = HeaderValue::from_static("Bearer");
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);
+    }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_marked_request_without_a_token_uses_its_source_network() {
+        let address = IpAddr::from([192, 0, 2, 1]);
+        for (peer, is_marked, authorization, expected) in [
+            (Peer::Plain(address), true, None, "Address(192.0.2.1)"),
+            (Peer::Remote(address), true, None, "Address(192.0.2.1)"),
+            (Peer::Local, true, None, "LocalSocket"),
+            (Peer::Plain(address), false, None, "tls-only"),
+            (Peer::Remote(address), false, None, "unauthorized"),
+            (Peer::Plain(address), true, Some("Bearer x"), "tls-only"),
+            (Peer::Remote(address), true, Some("Bearer x"), "unauthorized"),
+        ] {
+            let mut request = Request::builder().extension(peer);
+            if let Some(authorization) = authorization {
+                request = request.header(header::AUTHORIZATION, authorization);
+            }
+            let found = match credential(&request.body(axum::body::Body::empty()).unwrap(), is_marked) {
+                Ok(credential) => format!("{credential:?}"),
+                Err(failure) => failure.code().to_owned(),
+            };
+            assert_eq!(found, expected, "{peer:?} {is_marked} {authorization:?}");
+        }
+    }
 }

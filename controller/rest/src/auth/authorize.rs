@@ -10,13 +10,14 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use stor_catalogue::api_token::{self, Role};
+use stor_catalogue::api_token::{self, ApiToken, Role};
 use stor_catalogue::command::By;
 use stor_catalogue::outcome::Object;
-use stor_cluster::cluster::{Cluster, Context, now};
+use stor_catalogue::source_network;
+use stor_cluster::cluster::{Cluster, ClusterError, Context, ReadView, now};
 use utoipa::openapi::path::{Operation, PathItem};
 
-use super::authenticate::{Caller, Principal, invalid_token, missing_token};
+use super::authenticate::{Caller, Principal, invalid_token, missing_token, unmapped_address};
 use super::denials::{DenialLog, request_line};
 use super::ownership;
 use crate::problem::{Denied, Failure};
@@ -35,6 +36,8 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
     (
         Role::Viewer,
         &[
+            "annotations_get",
+            "annotations_list",
             "attachments_get",
             "attachments_list",
             "attachments_list_of",
@@ -84,6 +87,8 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
     (
         Role::Operator,
         &[
+            "annotations_delete",
+            "annotations_set",
             "attachments_create",
             "attachments_delete",
             "backups_cancel",
@@ -137,6 +142,10 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
 
 /// Operations that a tenant may run on its own objects.
 const TENANT_OPERATIONS: &[&str] = &[
+    "annotations_delete",
+    "annotations_get",
+    "annotations_list",
+    "annotations_set",
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -301,27 +310,41 @@ pub(crate) async fn admit(
         Some(Principal::Local(controller)) => (format!("administrator on {controller}"), Role::Admin, None),
         Some(Principal::Controller(name)) => (format!("controller {name}"), Role::Viewer, None),
         Some(Principal::Token(id)) => {
-            // A newly elected leader may not have applied all entries of the previous leader yet.
-            let mut view = if cluster.is_leader() && !cluster.grace_period_over() {
-                cluster.read_view().await?
-            } else {
-                cluster.local_read_view().await?
-            };
-            let found = api_token::token_by_id(view.rows(), id).await?;
-            let found = found.filter(|token| !token.is_expired(&now()));
-            // A role that was added by a newer version is unknown here, so the token is rejected.
-            let found = found.and_then(|token| Some((Role::from_word(&token.role)?, token)));
-            let Some((role, found)) = found else {
-                return Err(invalid_token());
-            };
-            // A tenant token without a tenant would see all objects.
-            if (role == Role::Tenant) != found.tenant.is_some() {
-                return Err(invalid_token());
-            }
-            (format!("token {}", found.name), role, found.tenant)
+            let found = api_token::token_by_id(token_view(cluster).await?.rows(), id).await?;
+            grant(
+                found
+                    .filter(|token| !token.is_expired(&now()))
+                    .ok_or_else(invalid_token)?,
+            )?
+        }
+        Some(Principal::Address(address)) => {
+            let found =
+                source_network::token_for(token_view(cluster).await?.rows(), *address, &now()).await?;
+            grant(found.ok_or_else(|| unmapped_address(*address))?)?
         }
     };
     requirement.check(Authorized { name, role, tenant })
+}
+
+/// Returns a view in which to look up a token.
+async fn token_view(cluster: &Cluster) -> Result<ReadView, ClusterError> {
+    // A newly elected leader may not have applied all entries of the previous leader yet.
+    if cluster.is_leader() && !cluster.grace_period_over() {
+        cluster.read_view().await
+    } else {
+        cluster.local_read_view().await
+    }
+}
+
+/// Returns the name, the role and the tenant of a caller that acts as `token`.
+fn grant(token: ApiToken) -> Result<(String, Role, Option<String>), Failure> {
+    // A role that was added by a newer version is unknown here, so the token is rejected.
+    let role = Role::from_word(&token.role).ok_or_else(invalid_token)?;
+    // A tenant token without a tenant would see all objects.
+    if (role == Role::Tenant) != token.tenant.is_some() {
+        return Err(invalid_token());
+    }
+    Ok((format!("token {}", token.name), role, token.tenant))
 }
 
 /// Lists the operations of an OpenAPI path with their HTTP methods.

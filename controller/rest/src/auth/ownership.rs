@@ -3,6 +3,7 @@
 //! The tenant gets the same 404 as for an object that does not exist. Only the audit log tells the two apart:
 //! a missing object is routine for a client that repeats a deletion, and is not recorded.
 
+use stor_catalogue::annotation::{self, AnnotationKind};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{load, snapshot};
 use stor_cluster::cluster::{Cluster, ClusterError};
@@ -27,6 +28,15 @@ async fn is_hidden(cluster: &Cluster, tenant: &str, object: &Object) -> Result<b
         (Kind::Snapshot, Some((volume, name))) => snapshot::snapshot_named(rows, volume, name)
             .await?
             .map(|row| row.tenant),
+        (Kind::Annotation, _) => {
+            let (kind, name) = match name.split_once('/') {
+                Some(("volume", name)) => (AnnotationKind::Volume, name),
+                Some(("snapshot", name)) => (AnnotationKind::Snapshot, name),
+                _ => return Ok(false),
+            };
+            let found = annotation::annotation(rows, kind, name, None).await?;
+            found.map(|row| row.tenant)
+        }
         _ => None,
     };
     Ok(owner.is_some_and(|owner| owner.as_deref() != Some(tenant)))

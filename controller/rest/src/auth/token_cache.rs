@@ -4,15 +4,19 @@
 //! A request with an unknown token waits for the next reload from the local catalogue. If the token is still
 //! unknown, the request waits for another reload after this controller has caught up with the leader, because
 //! the token may have just been created. All waiting requests share these reloads.
+//!
+//! The source networks of the tokens are cached too, and an address outside them is treated like an unknown token.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use stor_catalogue::api_token;
-use stor_cluster::cluster::Cluster;
-use stor_pki::AccessToken;
+use stor_catalogue::source_network::Network;
+use stor_cluster::cluster::{Cluster, now};
 use tokio::time::Instant;
+
+use super::authenticate::Credential;
 
 /// Minimum interval between two reloads of the same kind.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,7 +28,9 @@ const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct TokenCache {
     /// Maps each token id to the hash of its secret. The leader checks validity and role again for every
     /// request.
-    hashes: Mutex<Arc<HashMap<String, String>>>,
+    hashes: Mutex<HashMap<String, String>>,
+    /// The source networks of all tokens. The leader selects the token for every request.
+    networks: Mutex<HashSet<Network>>,
     local_reload: SharedReload,
     leader_reload: SharedReload,
 }
@@ -32,7 +38,7 @@ pub(crate) struct TokenCache {
 /// The reason why a token was not accepted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum VerifyError {
-    /// The cluster has no such token.
+    /// The cluster has no such token, or no network with this address.
     Invalid,
     /// This controller does not know the token and cannot reach the leader.
     NoLeader,
@@ -62,9 +68,19 @@ impl SharedReload {
 }
 
 impl TokenCache {
-    fn contains(&self, id: &str, hash: &str) -> bool {
-        let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
-        hashes.get(id).is_some_and(|one| one == hash)
+    fn contains(&self, credential: &Credential) -> bool {
+        match credential {
+            Credential::LocalSocket => true,
+            Credential::Token(token) => {
+                let (id, hash) = (token.id.to_string(), token.secret.hash());
+                let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+                hashes.get(&id) == Some(&hash)
+            }
+            Credential::Address(address) => {
+                let networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+                Network::containing(*address).any(|network| networks.contains(&network))
+            }
+        }
     }
 
     /// Reloads the cache from this controller's catalogue. Returns false if the catalogue cannot be read.
@@ -77,32 +93,36 @@ impl TokenCache {
         };
         let tokens: Result<_, stor_cluster::cluster::ClusterError> = loading.await;
         let Ok(tokens) = tokens else { return false };
+        let now = now();
+        let unexpired = tokens.iter().filter(|token| !token.is_expired(&now));
+        let networks = unexpired.flat_map(|token| &token.networks);
+        let networks = networks.filter_map(|text| text.parse().ok()).collect();
+        *self.networks.lock().unwrap_or_else(PoisonError::into_inner) = networks;
         let hashes = tokens.into_iter().map(|token| (token.id, token.secret)).collect();
-        *self.hashes.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(hashes);
+        *self.hashes.lock().unwrap_or_else(PoisonError::into_inner) = hashes;
         true
     }
 
-    /// Verifies the secret of a token and returns the token's id. `catch_up` is awaited if the token may be
-    /// newer than this controller's catalogue; it returns whether the leader was reached.
+    /// Verifies the secret of a token, or that an address is in a source network. `catch_up` is awaited if the
+    /// token may be newer than this controller's catalogue; it returns whether the leader was reached.
     pub(crate) async fn verify(
         &self,
         cluster: &Cluster,
-        token: &AccessToken,
+        credential: &Credential,
         catch_up: impl Future<Output = bool>,
-    ) -> Result<String, VerifyError> {
-        let (id, hash) = (token.id.to_string(), token.secret.hash());
-        if self.contains(&id, &hash) {
-            return Ok(id);
+    ) -> Result<(), VerifyError> {
+        if self.contains(credential) {
+            return Ok(());
         }
         let since = Instant::now();
         self.local_reload.after(since, self.reload(cluster)).await;
-        if self.contains(&id, &hash) {
-            return Ok(id);
+        if self.contains(credential) {
+            return Ok(());
         }
         let caught_up = async { catch_up.await && self.reload(cluster).await };
         let caught_up = self.leader_reload.after(since, caught_up).await;
-        if self.contains(&id, &hash) {
-            return Ok(id);
+        if self.contains(credential) {
+            return Ok(());
         }
         if !caught_up {
             return Err(VerifyError::NoLeader);
@@ -114,6 +134,7 @@ impl TokenCache {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;

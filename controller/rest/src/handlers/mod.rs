@@ -1,5 +1,7 @@
 //! The handlers of all API operations, and the route table. Add a new operation to [`leader_routes`].
 
+mod annotation_value;
+mod annotations;
 mod attachments;
 pub(crate) mod backup;
 mod ca_rotation;
@@ -150,6 +152,8 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(tokens::list, tokens::create))
         .routes(routes!(tokens::delete))
         .routes(routes!(tokens::audit))
+        .routes(routes!(annotations::list))
+        .routes(routes!(annotations::get, annotations::set, annotations::delete))
         .routes(routes!(status::status))
         .routes(routes!(status::differences))
         .routes(routes!(events::events))

@@ -42,6 +42,8 @@ pub fn openapi() -> Value {
         let id = operation.get("operationId").and_then(Value::as_str);
         // Backups of the catalogue have a volume name that no volume can have.
         let is_backup = id.is_some_and(|id| id.starts_with("backups_"));
+        // The name of an annotation can have two parts.
+        let is_annotation = id.is_some_and(|id| id.starts_with("annotations_"));
         if let Some(roles) = authorize::documented_roles(id.unwrap_or_default()) {
             set(operation, "security", json!([{ SECURITY_SCHEME: roles }]));
         }
@@ -49,7 +51,7 @@ pub fn openapi() -> Value {
         add_plan_response(operation);
         let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
         for parameter in parameters.into_iter().flatten() {
-            let is_name = NAME_FIELDS.iter().any(|name| is(parameter, "name", name));
+            let is_name = !is_annotation && NAME_FIELDS.iter().any(|name| is(parameter, "name", name));
             if is(parameter, "in", "path") && is_name && !(is_backup && is(parameter, "name", "volume")) {
                 require_name(parameter.get_mut("schema"));
             }

@@ -1,25 +1,31 @@
 //! Handlers for API tokens and the audit log.
 
+use std::collections::BTreeSet;
+
 use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
-use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
+use stor_api::objects::{Audited, NewToken, Page, Token, TokenDetails, TokenRequest, TokenRole};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::api_token::{self, ApiToken, NewApiToken, Role};
 use stor_catalogue::audit;
+use stor_catalogue::feature_version::SOURCE_NETWORKS;
+use stor_catalogue::source_network::Network;
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, no_content, page};
+use crate::response::{HandlerResult, change, check_supported, no_content, page};
 
 /// Maximum lifetime of an expiring token, in days.
 const MAX_LIFETIME_DAYS: u32 = 3650;
+/// Maximum number of source networks of one token.
+const MAX_NETWORKS: usize = 32;
 /// Allowed length of a nonce.
 const NONCE_LENGTH: std::ops::RangeInclusive<usize> = 32..=128;
 
@@ -32,20 +38,37 @@ pub(super) fn role_to_api(role: &str) -> TokenRole {
     }
 }
 
-fn to_api(token: ApiToken) -> Token {
-    Token {
+fn to_api(token: ApiToken) -> TokenDetails {
+    let released = Token {
         role: role_to_api(&token.role),
         name: token.name,
         created: token.created,
         expires_at: token.expires,
         tenant: token.tenant,
         revision: token.revision,
+    };
+    TokenDetails::new(released, token.networks)
+}
+
+/// Validates source networks, and returns each one once, in its canonical form.
+fn canonical_networks(networks: &[String]) -> Result<Vec<String>, Failure> {
+    if networks.len() > MAX_NETWORKS {
+        return Err(Failure::invalid(format!(
+            "networks: {} were given; at most {MAX_NETWORKS} are allowed",
+            networks.len()
+        )));
     }
+    let parse = |text: &String| {
+        text.parse::<Network>()
+            .map_err(|error| Failure::invalid(format!("networks: \"{text:.80}\" {error}")))
+    };
+    let networks = networks.iter().map(parse).collect::<Result<BTreeSet<_>, _>>()?;
+    Ok(networks.iter().map(Network::to_string).collect())
 }
 
 /// List API tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(ListParams),
-    responses((status = 200, body = Page<Token>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<TokenDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -53,18 +76,20 @@ pub(super) async fn list(
     let mut view = ctx.read_view().await?;
     let tokens = api_token::tokens(view.rows(), &list.after, list.limit() + 1).await?;
     let tokens = tokens.into_iter().map(to_api).collect();
-    Ok(page(tokens, &list, |token: &Token| token.name.clone()))
+    Ok(page(tokens, &list, |details: &TokenDetails| {
+        details.token.name.clone()
+    }))
 }
 
 /// Create an API token.
 #[utoipa::path(post, path = "/api/v1/tokens", operation_id = "tokens_create", tag = "tokens", params(MutationOptions),
-    request_body = TokenSpec,
+    request_body = TokenRequest,
     responses((status = 201, body = NewToken, description = "The token is returned only in this response"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<TokenSpec>,
+    Body(spec): Body<TokenRequest>,
 ) -> HandlerResult {
     name::check(name::Kind::Token, &spec.name).map_err(Failure::invalid)?;
     let expires = match spec.days {
@@ -95,6 +120,14 @@ pub(super) async fn create(
         Some(_) => return Err(Failure::invalid("nonce: must have 32 to 128 characters")),
         None => stor_pki::nonce()?,
     };
+    let networks = canonical_networks(&spec.networks)?;
+    let mut step = format!("create token {} with the role {}", spec.name, role.word());
+    if !networks.is_empty() {
+        step = format!(
+            "{step}, which clients in {} get without a secret",
+            networks.join(", ")
+        );
+    }
     let pin = ctx.cluster().credentials.authority().pin();
     let token = AccessToken::of(pin, &spec.name, &nonce);
     let action = Action::AddApiToken(NewApiToken {
@@ -105,8 +138,11 @@ pub(super) async fn create(
         role,
         expires: expires.clone(),
         tenant: spec.tenant.clone(),
+        networks,
     });
-    let step = format!("create token {} with the role {}", spec.name, role.word());
+    if !spec.networks.is_empty() {
+        check_supported(&ctx, SOURCE_NETWORKS, &action).await?;
+    }
     change(&ctx, options, action, step, |_| async {
         let created = NewToken {
             name: spec.name.clone(),

@@ -4,18 +4,20 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
-use stor_pki::AccessToken;
+use axum::response::Response;
 
 use super::leader_proxy::LeaderProxy;
-use crate::auth::authenticate::{Peer, caller, invalid_token_response, is_public, origin};
+use crate::auth::authenticate::{
+    Caller, Credential, Peer, challenge, credential, invalid_token, is_public, origin, unmapped_address,
+};
 use crate::auth::denials::request_line;
 use crate::auth::token_cache::VerifyError;
 use crate::problem::{Denied, Failure};
 
 /// Authenticates a request from its headers, before its body is read. Records the requests that this
-/// controller denies without the leader.
-pub(crate) async fn identify(
+/// controller denies without the leader. Only a request with the extension `Marker` may be authenticated by
+/// its source network.
+pub(crate) async fn identify<Marker: Send + Sync + 'static>(
     State(proxy): State<Arc<LeaderProxy>>,
     mut request: Request,
     next: Next,
@@ -25,20 +27,17 @@ pub(crate) async fn identify(
     let response = if is_public(request.uri().path()) {
         next.run(request).await
     } else {
-        let controller_name = &proxy.cluster.raft.me().name;
-        match caller(
-            controller_name,
-            |token| verify(&proxy, token),
-            peer,
-            request.headers(),
-        )
-        .await
-        {
+        let may_use_address = request.extensions().get::<Marker>().is_some();
+        let caller = match credential(&request, may_use_address) {
+            Ok(credential) => verify(&proxy, &credential, peer).await,
+            Err(failure) => Err(failure),
+        };
+        match caller {
             Ok(caller) => {
                 request.extensions_mut().insert(caller);
                 next.run(request).await
             }
-            Err(response) => response,
+            Err(failure) => challenge(failure),
         }
     };
     // Forwarding drops extensions, so a denial that the leader has recorded is not recorded again.
@@ -51,14 +50,18 @@ pub(crate) async fn identify(
     response
 }
 
-async fn verify(proxy: &LeaderProxy, token: AccessToken) -> Result<String, Response> {
+async fn verify(proxy: &LeaderProxy, credential: &Credential, peer: Option<Peer>) -> Result<Caller, Failure> {
     let catch_up = async { Box::pin(proxy.catch_up()).await.is_ok() };
-    match proxy.token_cache.verify(&proxy.cluster, &token, catch_up).await {
-        Ok(id) => Ok(id),
-        Err(VerifyError::Invalid) => Err(invalid_token_response()),
-        Err(VerifyError::NoLeader) => {
-            let failure = proxy.no_quorum().await.unwrap_or_else(Failure::no_leader);
-            Err(failure.into_response())
-        }
+    match proxy
+        .token_cache
+        .verify(&proxy.cluster, credential, catch_up)
+        .await
+    {
+        Ok(()) => Ok(Caller::verified(&proxy.cluster.raft.me().name, credential, peer)),
+        Err(VerifyError::Invalid) => Err(match credential {
+            Credential::Address(address) => unmapped_address(*address),
+            Credential::Token(_) | Credential::LocalSocket => invalid_token(),
+        }),
+        Err(VerifyError::NoLeader) => Err(proxy.no_quorum().await.unwrap_or_else(Failure::no_leader)),
     }
 }
