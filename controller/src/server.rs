@@ -280,7 +280,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
         }
     });
     let api_listener = ApiListener {
-        app: stor_console::add_to(app(proxy)),
+        app: stor_console::add_to(stor_linstor::add_to(app(Arc::clone(&proxy)), proxy)),
         trust: creds.trust.clone(),
         allow_plaintext: settings.api_plain,
         stop: stop.clone(),

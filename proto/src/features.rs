@@ -39,6 +39,9 @@ impl Features {
     /// The satellite writes and reads the chunks of imports and exports.
     pub const TRANSFERS: Self = Self(1 << 16);
 
+    /// The satellite acts on `Engine.drbd_name` and `Engine.filesystem`.
+    pub const DRBD_DEVICES: Self = Self(1 << 17);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -50,6 +53,7 @@ impl Features {
             | Self::ENGINE_CHANGES.0
             | Self::TRANSFERS.0
             | Self::REJOIN.0
+            | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );
 

@@ -106,13 +106,8 @@ async fn verify(console: &Console, extensions: &Extensions, text: &str) -> api::
     let token: AccessToken = text
         .parse()
         .map_err(|error| api::problem(401, format!("{error}")))?;
-    let api = Api {
-        router: console.api.clone(),
-        token: token.reveal(),
-        extensions: extensions.clone(),
-    };
-    api.identity().await?;
-    Ok(api.token)
+    api::identity(&Api::new(console.api.clone(), Some(token.reveal()), extensions)).await?;
+    Ok(token.reveal())
 }
 
 /// The page to open after the login. Only pages of the console are accepted.

@@ -73,7 +73,7 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn csrf_token(&self) -> String {
-        csrf_token(&self.api.token).to_string()
+        csrf_token(self.api.token()).to_string()
     }
 
     /// Whether the API permits an operation. This decides only what is shown; the API checks every call.
@@ -108,12 +108,9 @@ impl FromRequestParts<Console> for Session {
             let next = api::encode(here.map_or("/ui", |here| here.as_str()));
             Redirect::to(&format!("/ui/login?next={next}")).into_response()
         };
-        let api = Api {
-            router: console.api.clone(),
-            token: token_in(&parts.headers).ok_or_else(to_login)?.to_owned(),
-            extensions: parts.extensions.clone(),
-        };
-        match api.identity().await {
+        let token = token_in(&parts.headers).ok_or_else(to_login)?.to_owned();
+        let api = Api::new(console.api.clone(), Some(token), &parts.extensions);
+        match api::identity(&api).await {
             Ok(identity) => Ok(Self {
                 api,
                 identity,

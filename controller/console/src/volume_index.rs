@@ -142,7 +142,7 @@ impl VolumeIndex {
             slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.latest().is_some());
             Arc::clone(
                 slots
-                    .entry(tenant.map(|_| blake3::hash(api.token.as_bytes()).into()))
+                    .entry(tenant.map(|_| blake3::hash(api.token().as_bytes()).into()))
                     .or_default(),
             )
         };

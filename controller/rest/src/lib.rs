@@ -13,6 +13,7 @@
 mod auth;
 mod extract;
 mod handlers;
+pub mod in_process;
 mod limits;
 mod metrics;
 mod problem;
@@ -35,7 +36,7 @@ pub use extract::{MAX_BODY, body};
 pub use handlers::openapi::openapi;
 pub use runtime::ApiRuntime;
 pub use server::leader_proxy::LeaderProxy;
-pub use server::listener::{ApiListener, ConnectionSecurity, copy_connection, listen, listen_local};
+pub use server::listener::{ApiListener, ConnectionSecurity, listen, listen_local};
 
 use auth::authorize;
 use auth::denials::{self, DenialLog};
@@ -69,7 +70,10 @@ pub fn app(proxy: Arc<LeaderProxy>) -> Router {
     entry_routes()
         .fallback(async |uri: Uri| no_such_path(&uri))
         .method_not_allowed_fallback(method_not_allowed)
-        .layer(from_fn_with_state(Arc::clone(&proxy), identify::identify))
+        .layer(from_fn_with_state(
+            Arc::clone(&proxy),
+            identify::identify::<in_process::AllowSourceNetwork>,
+        ))
         .with_state(proxy)
 }
 

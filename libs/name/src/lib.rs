@@ -9,6 +9,7 @@
 //! Guarantees: a valid name is never `.` or `..`, and contains no `/`, white space or shell metacharacter.
 
 pub mod address;
+pub mod linstor;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,6 +46,10 @@ fn shortened(full_name: String, hash_input: &str) -> String {
     if full_name.len() <= MAX_NAME {
         return full_name;
     }
+    with_hash(&full_name, hash_input)
+}
+
+fn with_hash(full_name: &str, hash_input: &str) -> String {
     let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     let hash = hash_input.bytes().fold(0x811c_9dc5, mix);
     let prefix: String = full_name.chars().take(MAX_NAME - 9).collect();

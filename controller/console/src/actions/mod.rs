@@ -59,7 +59,7 @@ pub(crate) async fn show(session: Session, Path(id): Path<String>) -> Response {
 
 /// Previews or runs an action.
 pub(crate) async fn submit(session: Session, Path(id): Path<String>, Form(params): Form) -> Response {
-    if !session::has_csrf_token(&session.api.token, &params) {
+    if !session::has_csrf_token(session.api.token(), &params) {
         return (StatusCode::FORBIDDEN, "the form has expired; reload the page\n").into_response();
     }
     let action = match find(&session, &id) {

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Extensions;
 use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -63,13 +62,6 @@ pub struct ConnectionSecurity {
     pub is_encrypted: bool,
     /// Whether the API accepts a token on it: it is encrypted or local, or plaintext is allowed.
     pub accepts_tokens: bool,
-}
-
-/// Makes an in-process request appear to come from the connection of another request.
-pub fn copy_connection(from: &Extensions, to: &mut Extensions) {
-    if let Some(peer) = from.get::<Peer>() {
-        to.insert(*peer);
-    }
 }
 
 /// The API's HTTP server, which accepts connections on the TCP port and the local socket.

@@ -1,0 +1,202 @@
+//! Handlers that list, create and delete snapshots.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::json;
+use stor_api::objects::{self, SnapshotState};
+
+use crate::client::{Client, Poll};
+use crate::input::{Input, stor_name};
+use crate::model::definition::{Definition, DefinitionRecord};
+use crate::model::inventory::Inventory;
+use crate::model::snapshot::{Snapshot, SnapshotRecord, record_name};
+use crate::model::spelling;
+use crate::operations::{DELETION_TIMEOUT, WORK_TIMEOUT};
+use crate::properties::Initial;
+use crate::reply::{Code, Entry, Error, Object, Reply, Result};
+
+/// The native limit for snapshots that are taken together.
+const MAX_GROUP: usize = 64;
+
+/// Lists the snapshots of one definition, or of all.
+pub(super) async fn list(client: &Client, name: Option<&str>, input: &Input<'_>) -> Result<Reply> {
+    let (volumes, nodes, names) = (
+        input.names("resources"),
+        input.names("nodes"),
+        input.names("snapshots"),
+    );
+    let (mut snapshots, records) = match name {
+        Some(name) => {
+            let Definition { key, record, native } = Definition::get(client, name).await?;
+            let snapshots = if native.is_some() {
+                Snapshot::all(client, Some(&key)).await?
+            } else {
+                Vec::new()
+            };
+            (snapshots, BTreeMap::from([(key, record)]))
+        }
+        None => (
+            Snapshot::all(client, None).await?,
+            client.records::<DefinitionRecord>().await?,
+        ),
+    };
+    snapshots.retain(|one| {
+        let is_on_node = nodes.matches("") || one.nodes().iter().any(|node| nodes.matches(node));
+        volumes.matches(&one.native.volume) && names.matches(&one.native.name) && is_on_node
+    });
+    let inventory = Inventory::load(client).await?;
+    let to_json = |snapshot: &Snapshot| {
+        let volume = &snapshot.native.volume;
+        snapshot.to_json(
+            spelling(records.get(volume).map_or("", |record| &record.name), volume),
+            &inventory,
+        )
+    };
+    Ok(Reply::list(input.select(snapshots.iter().map(to_json))))
+}
+
+pub(super) async fn get(client: &Client, name: &str, snapshot: &str) -> Result<Reply> {
+    let definition = Definition::get(client, name).await?;
+    let snapshot = Snapshot::get(client, &definition, snapshot).await?;
+    Ok(Reply::object(
+        &snapshot.to_json(definition.name(), &Inventory::load(client).await?),
+    ))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Create {
+    name: String,
+    resource_name: String,
+    nodes: Vec<String>,
+    props: Initial,
+    snapshot_definition_props: Initial,
+}
+
+pub(super) async fn create(client: &Client, name: &str, input: &Input<'_>) -> Result<Reply> {
+    let request = Create {
+        resource_name: name.to_owned(),
+        ..input.body()?
+    };
+    take(client, &[request]).await
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CreateGroup {
+    snapshots: Vec<Create>,
+}
+
+pub(super) async fn create_group(client: &Client, input: &Input<'_>) -> Result<Reply> {
+    take(client, &input.body::<CreateGroup>()?.snapshots).await
+}
+
+/// Takes snapshots at one instant, and waits until all are ready.
+async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
+    if requests.is_empty() || requests.len() > MAX_GROUP {
+        return Err(Error::invalid(format!(
+            "a request must name 1 to {MAX_GROUP} snapshots"
+        )));
+    }
+    let (mut planned, mut entries) = (Vec::new(), Vec::new());
+    for request in requests {
+        let (definition, key) = (
+            Definition::get(client, &request.resource_name).await?,
+            stor_name(&request.name)?,
+        );
+        let volume = definition.require_volume()?;
+        let existing = Snapshot::find(client, &definition, &key).await?;
+        if existing.is_some_and(|existing| existing.native.state != SnapshotState::Failed) {
+            return Err(Error::new(
+                Code::SnapshotExists,
+                format!(
+                    "snapshot {} of {} already exists",
+                    request.name,
+                    definition.name()
+                ),
+            ));
+        }
+        entries.push(
+            Object::Snapshot
+                .created(&request.name)
+                .with("RscDfn", definition.name()),
+        );
+        if !request.nodes.is_empty() && request.nodes.len() != volume.replicas.len() {
+            entries.push(Entry::warning(
+                "the snapshot is stored on every diskful node, not only on those that were named",
+            ));
+        }
+        let mut props = request.props.to_map();
+        props.extend(request.snapshot_definition_props.to_map());
+        let record = SnapshotRecord {
+            name: request.name.clone(),
+            props,
+            definition_props: definition.record.props,
+            volume_props: definition.record.volume_props,
+        };
+        planned.push((definition.key, key, record));
+    }
+    let specs = planned
+        .iter()
+        .map(|(volume, name, _)| json!({"volume": volume, "name": name}))
+        .collect::<Vec<_>>();
+    client.post("/snapshots", json!({"snapshots": specs})).await?;
+    for (volume, name, record) in &planned {
+        client
+            .edit(&record_name(volume, name), |stored: &mut SnapshotRecord| {
+                stored.clone_from(record);
+            })
+            .await?;
+    }
+    let mut poll = Poll::new(WORK_TIMEOUT);
+    for (volume, name, _) in &planned {
+        loop {
+            let snapshot: objects::Snapshot = client.api.get(&format!("/snapshots/{volume}/{name}")).await?;
+            match snapshot.state {
+                SnapshotState::Ready => break,
+                SnapshotState::Creating => {
+                    poll.wait_for(&format!("snapshot {volume}@{name}"), &snapshot.reason)
+                        .await?;
+                }
+                SnapshotState::Failed | SnapshotState::Deleting => {
+                    return Err(
+                        Error::new(Code::Failed, format!("snapshot {volume}@{name} has failed"))
+                            .because(snapshot.reason),
+                    );
+                }
+            }
+        }
+    }
+    Ok(Reply::created(entries))
+}
+
+pub(super) async fn delete(client: &Client, name: &str, snapshot: &str, input: &Input<'_>) -> Result<Reply> {
+    let found = match Definition::find(client, name).await? {
+        Some(definition) => Snapshot::find(client, &definition, snapshot).await?,
+        None => None,
+    };
+    let Some(found) = found else {
+        return Ok(Object::Snapshot.already_absent(snapshot));
+    };
+    let nodes = input.names("nodes");
+    if !found.nodes().iter().all(|node| nodes.matches(node)) {
+        return Err(
+            Error::unsupported("deleting a snapshot on only some of its nodes").remedy("omit the nodes"),
+        );
+    }
+    client.delete(&found.path()).await?;
+    let mut poll = Poll::new(DELETION_TIMEOUT);
+    while client
+        .find(&found.path())
+        .await?
+        .is_some_and(|now: objects::Snapshot| now.id == found.native.id)
+    {
+        if !poll.wait().await {
+            return Ok(Reply::ok([Entry::warning(
+                "the deletion continues in the background",
+            )]));
+        }
+    }
+    Ok(Reply::ok([Object::Snapshot.deleted(found.name())]))
+}

@@ -1,0 +1,210 @@
+//! Calls to the native API on behalf of one LINSTOR client, and its records in annotations.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use stor_api::objects::{Annotation, Identity};
+use stor_api::problem::Problem;
+use stor_rest::in_process::{self as native, Api};
+use tokio::time::Instant;
+
+use crate::reply::{Code, Error, Result};
+
+/// Maximum attempts to change something that others change at the same time.
+pub(crate) const MAX_ATTEMPTS: usize = 32;
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What LINSTOR knows about an object and Stor has no field for. It is the value of the object's annotation.
+///
+/// Records are stored, so their fields must stay readable. Any client of the native API can write them, so they
+/// are not trusted.
+pub(crate) trait Record: Clone + Default + PartialEq + Serialize + DeserializeOwned {
+    /// The kind of the annotation.
+    const KIND: &'static str;
+
+    /// Whether the record stays when its object is deleted.
+    fn outlives_object(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Stored<T> {
+    pub(crate) record: T,
+    revision: u64,
+}
+
+impl<T: Record> From<Annotation> for Stored<T> {
+    fn from(annotation: Annotation) -> Self {
+        Self {
+            record: serde_json::from_value(annotation.value).unwrap_or_default(),
+            revision: annotation.revision,
+        }
+    }
+}
+
+pub(crate) struct Client {
+    pub(crate) api: Api,
+}
+
+impl Client {
+    /// Verifies the caller, before anything else is done for it.
+    pub(crate) async fn authenticate(api: Api) -> Result<Self> {
+        api.get::<Identity>("/own-token").await?;
+        Ok(Self { api })
+    }
+
+    pub(crate) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        match self.api.get(path).await {
+            Err(problem) if is_not_found(&problem) => Ok(None),
+            result => Ok(Some(result?)),
+        }
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: Value) -> native::Result<Bytes> {
+        self.api.call(Method::POST, path, Some(&body)).await
+    }
+
+    /// Sends a `POST` without a body.
+    pub(crate) async fn trigger(&self, path: &str) -> Result<()> {
+        self.api.call(Method::POST, path, None).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn patch(&self, path: &str, body: Value) -> Result<()> {
+        self.api.call(Method::PATCH, path, Some(&body)).await?;
+        Ok(())
+    }
+
+    /// Deletes an object, unless it is already absent.
+    pub(crate) async fn delete(&self, path: &str) -> Result<()> {
+        match self.api.call(Method::DELETE, path, None).await {
+            Err(problem) if !is_not_found(&problem) => Err(problem.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads all records of a kind, by name.
+    pub(crate) async fn records<T: Record>(&self) -> Result<BTreeMap<String, T>> {
+        let annotations: Vec<Annotation> = self.api.list(&format!("/annotations/{}", T::KIND)).await?;
+        let entry = |annotation: Annotation| (annotation.name.clone(), Stored::from(annotation).record);
+        Ok(annotations.into_iter().map(entry).collect())
+    }
+
+    pub(crate) async fn record<T: Record>(&self, name: &str) -> Result<Option<T>> {
+        Ok(self.stored(name).await?.map(|stored| stored.record))
+    }
+
+    async fn stored<T: Record>(&self, name: &str) -> Result<Option<Stored<T>>> {
+        let annotation: Option<Annotation> = self.find(&path::<T>(name)).await?;
+        Ok(annotation.map(Stored::from))
+    }
+
+    /// Stores a new record. Returns false if the name is taken.
+    pub(crate) async fn create_record<T: Record>(&self, name: &str, record: &T) -> Result<bool> {
+        match self.write(name, record, 0).await {
+            Err(problem) if matches!(problem.code(), "changed" | "exists") => Ok(false),
+            result => Ok(result.map(|_| true)?),
+        }
+    }
+
+    /// Changes a record, or the default one if there is none. `change` runs again after a concurrent change.
+    pub(crate) async fn update<T: Record>(
+        &self,
+        name: &str,
+        change: impl Fn(&mut T) -> Result<()>,
+    ) -> Result<T> {
+        let mut has_existed = false;
+        let mut poll = Poll::new(MAX_POLL_INTERVAL * 20);
+        loop {
+            let stored = self.stored::<T>(name).await?;
+            if has_existed && stored.is_none() {
+                return Err(Error::new(
+                    Code::Failed,
+                    format!("{name} was deleted during the request"),
+                ));
+            }
+            has_existed = stored.is_some();
+            let (old, revision) = stored.map_or_else(Default::default, |one| (one.record, one.revision));
+            let mut new = old.clone();
+            change(&mut new)?;
+            if new == old {
+                return Ok(new);
+            }
+            match self.write(name, &new, revision).await {
+                Err(problem) if problem.code() == "changed" && poll.wait().await => {}
+                result => return Ok(result.map(|_| new)?),
+            }
+        }
+    }
+
+    /// Like [`Self::update`], for a change that cannot fail.
+    pub(crate) async fn edit<T: Record>(&self, name: &str, change: impl Fn(&mut T)) -> Result<T> {
+        let infallible = |record: &mut T| {
+            change(record);
+            Ok(())
+        };
+        self.update(name, infallible).await
+    }
+
+    pub(crate) async fn delete_record<T: Record>(&self, name: &str) -> Result<()> {
+        self.delete(&path::<T>(name)).await
+    }
+
+    async fn write<T: Record>(&self, name: &str, record: &T, revision: u64) -> native::Result<Bytes> {
+        let body = json!({"value": record, "keep": record.outlives_object(), "revision": revision});
+        self.post(&path::<T>(name), body).await
+    }
+}
+
+fn path<T: Record>(name: &str) -> String {
+    format!("/annotations/{}/{name}", T::KIND)
+}
+
+fn is_not_found(problem: &Problem) -> bool {
+    problem.code() == "not-found"
+}
+
+/// The pace and the deadline of a wait. LINSTOR replies when an operation has finished; the native API earlier.
+pub(crate) struct Poll {
+    start: Instant,
+    timeout: Duration,
+}
+
+impl Poll {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        let start = Instant::now();
+        Self { start, timeout }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    /// Sleeps until the next check. Returns false if the deadline has passed.
+    pub(crate) async fn wait(&mut self) -> bool {
+        let elapsed = self.elapsed();
+        if elapsed >= self.timeout {
+            return false;
+        }
+        tokio::time::sleep((elapsed / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+        true
+    }
+
+    /// Like [`Self::wait`], but fails at the deadline. `reason` is the current obstacle, if one is known.
+    pub(crate) async fn wait_for(&mut self, what: &str, reason: &str) -> Result<()> {
+        if self.wait().await {
+            return Ok(());
+        }
+        let message = format!("{what} did not finish within {} s", self.timeout.as_secs());
+        Err(Error::new(Code::Busy, message)
+            .because(reason)
+            .remedy("it continues in the background; `storctl status` shows what it waits for"))
+    }
+}

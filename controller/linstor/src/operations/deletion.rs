@@ -1,0 +1,99 @@
+//! Deletion of replicas and volumes. An idle device is removed first, and an open one blocks the deletion.
+
+use stor_api::objects::{Replica, VolumeDetails};
+
+use super::DELETION_TIMEOUT;
+use super::devices::{Offline, release};
+use super::placement::set_replica_count;
+use crate::client::{Client, Poll};
+use crate::model::definition::{Definition, DefinitionRecord};
+use crate::model::snapshot;
+use crate::reply::{Code, Entry, Error, Result};
+
+/// Removes one of several replicas. Returns a warning if the removal is pending.
+pub(crate) async fn remove_replica(
+    client: &Client,
+    definition: &Definition,
+    replica: &Replica,
+) -> Result<Option<Entry>> {
+    client
+        .delete(&format!("{}/replicas/{}", definition.path(), replica.id))
+        .await?;
+    set_replica_count(client, definition, |existing| existing).await?;
+    wait(client, definition, |volume| {
+        volume.replicas.iter().all(|one| one.id != replica.id)
+    })
+    .await
+}
+
+/// Deletes the volume and its data, and keeps the definition and the snapshots. With `keeps_size`, the volume
+/// definition stays too.
+pub(crate) async fn delete_volume(
+    client: &Client,
+    definition: &Definition,
+    keeps_size: bool,
+) -> Result<Option<Entry>> {
+    let volume = definition.volume();
+    if volume.is_some() {
+        release(client, definition, |_| true, Offline::Refuse).await?;
+    }
+    let untie = |record: &mut DefinitionRecord| {
+        record.size_kib = definition.size_kib().filter(|_| keeps_size);
+        if !keeps_size {
+            record.volume_props.clear();
+        }
+        if let Some(volume) = volume {
+            record.class.clone_from(&volume.class);
+            (record.outlives_volume, record.clone_of) = (true, None);
+            record.resources.clear();
+        }
+    };
+    client.edit(&definition.key, untie).await?;
+    if volume.is_none() {
+        return Ok(None);
+    }
+    client.trigger(&format!("{}/retire", definition.path())).await?;
+    wait(client, definition, |volume| volume.retired).await
+}
+
+/// Deletes a definition with its volume.
+pub(crate) async fn delete_definition(client: &Client, definition: &Definition) -> Result<Option<Entry>> {
+    if let Some(snapshot) = snapshot::live(client, definition).await?.first() {
+        let message = format!(
+            "cannot delete {}, because it has the snapshot {}",
+            definition.name(),
+            snapshot.name
+        );
+        return Err(Error::new(Code::SnapshotExists, message).remedy("delete its snapshots first"));
+    }
+    if definition.volume().is_some() {
+        release(client, definition, |_| true, Offline::Refuse).await?;
+        client.delete(&definition.path()).await?;
+    }
+    // The record of a volume is deleted with it. Deleting it afterwards could hit a new definition of that name.
+    if definition.volume().is_none() || definition.record.outlives_volume {
+        client.delete_record::<DefinitionRecord>(&definition.key).await?;
+    }
+    wait(client, definition, |_| false).await
+}
+
+/// Waits until the volume is gone or `is_done` holds for it.
+async fn wait(
+    client: &Client,
+    definition: &Definition,
+    is_done: impl Fn(&VolumeDetails) -> bool,
+) -> Result<Option<Entry>> {
+    let id = definition.native.as_ref().map(|volume| &volume.id);
+    let mut poll = Poll::new(DELETION_TIMEOUT);
+    loop {
+        let found: Option<VolumeDetails> = client.find(&definition.path()).await?;
+        let Some(volume) = found.filter(|volume| Some(&volume.id) == id && !is_done(volume)) else {
+            return Ok(None);
+        };
+        if !poll.wait().await {
+            return Ok(Some(
+                Entry::warning("the deletion continues in the background").details(&volume.reason),
+            ));
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Block devices: the mapping of DRBD's promotion on open to attachments.
+//!
+//! DRBD has a device on every node of a resource, and lets one node open it, or two with `allow-two-primaries`.
+//! Here a node gets the device when a client asks for it. Without that property, the device is first taken from
+//! any other node, which fails if that node has it open. Every attachment is shared, so that a second node can
+//! join at any time.
+//!
+//! Guarantee: nothing here forces an attach or a detach. A satellite refuses to remove an open device, so an
+//! outdated report can delay a request, but cannot take a device from its user.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::json;
+use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY};
+use stor_api::objects::{Attachment, AttachmentRole, AttachmentState, VolumeDetails, VolumeState};
+
+use super::WORK_TIMEOUT;
+use super::placement::wait_until_created;
+use crate::client::{Client, Poll};
+use crate::input::is_true;
+use crate::model::definition::{Definition, DefinitionRecord};
+use crate::model::node::Node;
+use crate::model::resource::is_in_use;
+use crate::properties::{FILESYSTEM, Properties, TWO_PRIMARIES};
+use crate::reply::{Code, Entry, Error, Result};
+
+/// Time for the report that a device was closed. Clients close it and send their next request at once.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for a node to reconnect after a restart of its satellite or a change of leader.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a detach. An offline node is fenced after 30 s.
+const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time for the first report of a device's use. An older satellite never sends one.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What to do with the device of a node that is offline, and may still be using it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Offline {
+    Fence,
+    Refuse,
+}
+
+fn allows_two_primaries(properties: &Properties) -> bool {
+    properties.get(TWO_PRIMARIES).is_some_and(|value| is_true(value))
+}
+
+fn attachment_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a Attachment> {
+    volume
+        .attachments
+        .iter()
+        .find(|attachment| attachment.node == node)
+}
+
+fn in_use(definition: &Definition, node: &str) -> Error {
+    Error::new(
+        Code::InUse,
+        format!("resource {} is in use on node {node}", definition.name()),
+    )
+}
+
+/// Gives a node the device. Returns notes for the client.
+pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Node) -> Result<Vec<Entry>> {
+    let mut volume = definition.require_volume()?.clone();
+    if volume.state == VolumeState::Creating {
+        volume = wait_until_created(client, definition).await?;
+    }
+    if !node.is_online() {
+        wait_until_online(client, node).await?;
+    }
+    let properties = definition.effective_properties(client).await?;
+    let is_multiple = allows_two_primaries(&properties);
+    let formats = configure(client, definition, &volume, &properties).await? && volume.blank;
+    let key = node.key();
+    // The I/O of a secondary would wait for an offline primary.
+    let is_in_the_way = |other: &Attachment| {
+        let blocks_io = other.role == AttachmentRole::Serving && other.state == AttachmentState::Unknown;
+        other.node != key && (!is_multiple || blocks_io || !other.shared)
+    };
+    let previous = release(client, definition, is_in_the_way, Offline::Fence)
+        .await
+        .map_err(|error| {
+            let remedy =
+                format!("close or unmount the device there; for a live migration, set {TWO_PRIMARIES}=yes");
+            if error.code == Code::InUse {
+                error.remedy(remedy)
+            } else {
+                error
+            }
+        })?;
+    let is_new = attach(client, definition, key, formats).await?;
+    let result = wait_for_device(client, definition, key, (is_multiple || !is_new, formats)).await;
+    if is_new && result.is_err() {
+        client
+            .delete(&format!("{}/attachments/{key}", definition.path()))
+            .await?;
+    }
+    let mut notes = Vec::from_iter(result?);
+    if volume.replicas.iter().all(|replica| replica.node != key) {
+        let mark = |record: &mut DefinitionRecord| {
+            record.resources.entry(key.to_owned()).or_default().is_diskless = true;
+        };
+        client.edit(&definition.key, mark).await?;
+    }
+    notes.extend(
+        previous
+            .iter()
+            .map(|other| Entry::info(format!("node {other} no longer has the device"))),
+    );
+    Ok(notes)
+}
+
+async fn wait_until_online(client: &Client, node: &Node) -> Result<()> {
+    let mut poll = Poll::new(RECONNECT_TIMEOUT);
+    while poll.wait().await {
+        if Node::get(client, node.key()).await?.is_online() {
+            return Ok(());
+        }
+    }
+    Err(Error::new(
+        Code::NotConnected,
+        format!("node {} is not connected", node.name()),
+    )
+    .remedy("start stor-satellite on the node"))
+}
+
+/// Sets the native properties from which nodes learn the link's name and the file system. Returns whether there is
+/// a file system.
+async fn configure(
+    client: &Client,
+    definition: &Definition,
+    volume: &VolumeDetails,
+    properties: &Properties,
+) -> Result<bool> {
+    let filesystem = properties.get(FILESYSTEM).map_or("", String::as_str);
+    let mut wanted = BTreeMap::from([
+        (DRBD_NAME_PROPERTY, definition.name()),
+        (FILESYSTEM_PROPERTY, filesystem),
+    ]);
+    wanted.retain(|key, value| volume.properties.get(*key).map_or("", String::as_str) != *value);
+    if !wanted.is_empty() {
+        client
+            .patch(&definition.path(), json!({"properties": wanted}))
+            .await?;
+    }
+    Ok(!filesystem.is_empty())
+}
+
+/// Attaches the volume unless the node has it. Returns whether it did.
+async fn attach(client: &Client, definition: &Definition, node: &str, formats: bool) -> Result<bool> {
+    let mut poll = Poll::new(DETACH_TIMEOUT);
+    loop {
+        let volume = definition.reload_volume(client).await?;
+        let formats = formats && volume.blank;
+        let obstacle = match attachment_on(&volume, node) {
+            Some(own) if own.state != AttachmentState::Detaching || is_in_use(&volume, own) => {
+                return Ok(false);
+            }
+            Some(own) => own.reason.clone(),
+            None if formats && !volume.attachments.is_empty() => {
+                "another node is creating the file system".to_owned()
+            }
+            None => {
+                let request = json!({"node": node, "shared": true, "formats": formats});
+                match client
+                    .post(&format!("{}/attachments", definition.path()), request)
+                    .await
+                {
+                    // The primary role is moving between two other nodes.
+                    Err(problem)
+                        if matches!(problem.code(), "attached" | "detaching" | "busy")
+                            && poll.elapsed() < CLOSE_TIMEOUT =>
+                    {
+                        problem.title
+                    }
+                    result => return Ok(result.map(|_| true)?),
+                }
+            }
+        };
+        poll.wait_for(
+            &format!("the previous attachment of {}", definition.name()),
+            &obstacle,
+        )
+        .await?;
+    }
+}
+
+/// Waits until the device and its link exist. Returns a warning if the node makes no link.
+async fn wait_for_device(
+    client: &Client,
+    definition: &Definition,
+    node: &str,
+    (may_share, formats): (bool, bool),
+) -> Result<Option<Entry>> {
+    let failed = |cause: &str| {
+        Error::new(
+            Code::Failed,
+            format!("cannot create the device of {} on node {node}", definition.name()),
+        )
+        .because(cause)
+    };
+    let (mut poll, mut attached_at) = (Poll::new(WORK_TIMEOUT), None);
+    loop {
+        let volume = definition.reload_volume(client).await?;
+        let own = attachment_on(&volume, node).ok_or_else(|| failed("The volume was detached again."))?;
+        // Of two concurrent requests for different nodes, the later one yields: it is the secondary.
+        let primary = volume
+            .attachments
+            .iter()
+            .find(|one| one.role == AttachmentRole::Serving);
+        if let Some(other) = primary.filter(|other| other.node != node && !may_share) {
+            return Err(
+                in_use(definition, &other.node).because("Another request has attached it at the same time.")
+            );
+        }
+        if own.read_only || own.transport == "socket" {
+            let cause = format!(
+                "The attachment is read-only, or its transport ({}) makes no device.",
+                own.transport
+            );
+            return Err(failed(&cause).remedy(format!(
+                "run `storctl node check {node}`, and detach the volume there"
+            )));
+        }
+        if volume
+            .open_on
+            .iter()
+            .chain(&volume.idle_on)
+            .any(|one| one == node)
+            && !own.device.is_empty()
+        {
+            return Ok(None);
+        }
+        if own.state == AttachmentState::Failed {
+            return Err(failed(&own.reason));
+        }
+        let elapsed = poll.elapsed();
+        if own.state == AttachmentState::Attached
+            && *attached_at.get_or_insert(elapsed) + REPORT_TIMEOUT < elapsed
+        {
+            let error = failed("Its satellite does not report a link in /dev/drbd/by-res.")
+                .remedy("upgrade the satellite");
+            return if formats {
+                Err(error)
+            } else {
+                Ok(Some(error.into_warning()))
+            };
+        }
+        poll.wait_for(
+            &format!("the attach of {} on node {node}", definition.name()),
+            &own.reason,
+        )
+        .await?;
+    }
+}
+
+/// Removes the selected devices, and returns their nodes. Removes none if one of them is in use.
+pub(crate) async fn release(
+    client: &Client,
+    definition: &Definition,
+    is_selected: impl Fn(&Attachment) -> bool,
+    offline: Offline,
+) -> Result<Vec<String>> {
+    let mut poll = Poll::new(RECONNECT_TIMEOUT);
+    let nodes: Vec<String> = loop {
+        let volume = definition.reload_volume(client).await?;
+        let selected: Vec<&Attachment> = volume.attachments.iter().filter(|one| is_selected(one)).collect();
+        if let Some(other) = selected.iter().find(|one| !one.shared) {
+            return Err(in_use(definition, &other.node)
+                .because("It was attached exclusively through Stor's own API."));
+        }
+        let is_busy = |one: &&&Attachment| is_in_use(&volume, one) || one.state == AttachmentState::Attaching;
+        let busy = selected.iter().find(is_busy);
+        if let Some(user) = busy.filter(|one| poll.elapsed() >= CLOSE_TIMEOUT && is_in_use(&volume, one)) {
+            return Err(in_use(definition, &user.node).remedy("close or unmount the device there"));
+        }
+        let unknown = selected.iter().find(|one| one.state == AttachmentState::Unknown);
+        if (busy.is_some() || unknown.is_some()) && poll.wait().await {
+            continue;
+        }
+        if let Some(Attachment { node, .. }) = unknown.filter(|_| offline == Offline::Refuse) {
+            let name = definition.name();
+            return Err(Error::new(
+                Code::NotConnected,
+                format!("node {node} is not connected, and may be using {name}"),
+            )
+            .remedy(format!(
+                "start the node, or fence it: linstor resource deactivate {node} {name}"
+            )));
+        }
+        break selected.iter().map(|one| one.node.clone()).collect();
+    };
+    // Secondaries first, so that none is promoted only to be detached.
+    for node in nodes.iter().rev() {
+        client
+            .delete(&format!("{}/attachments/{node}", definition.path()))
+            .await?;
+    }
+    wait_until_detached(client, definition, &nodes).await?;
+    Ok(nodes)
+}
+
+async fn wait_until_detached(client: &Client, definition: &Definition, nodes: &[String]) -> Result<()> {
+    let mut poll = Poll::new(DETACH_TIMEOUT);
+    while !nodes.is_empty() {
+        let volume = definition.reload_volume(client).await?;
+        let Some(left) = nodes.iter().find_map(|node| attachment_on(&volume, node)) else {
+            break;
+        };
+        if is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT {
+            return Err(in_use(definition, &left.node)
+                .because("The device was opened just now. It is removed when it is closed."));
+        }
+        poll.wait_for(&format!("the detach from node {}", left.node), &left.reason)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Removes idle devices until one node has the device, unless several may. Returns notes for the client.
+pub(crate) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
+    let Some(volume) = definition.volume().filter(|volume| volume.attachments.len() > 1) else {
+        return Ok(Vec::new());
+    };
+    if allows_two_primaries(&definition.effective_properties(client).await?) {
+        return Ok(Vec::new());
+    }
+    let user = volume
+        .attachments
+        .iter()
+        .find(|one| !volume.idle_on.contains(&one.node));
+    let keeper = user.or(volume.attachments.first()).map(|one| &one.node);
+    let is_surplus = |one: &Attachment| Some(&one.node) != keeper && volume.idle_on.contains(&one.node);
+    let released = release(client, definition, is_surplus, Offline::Refuse).await;
+    let mut notes = Vec::from_iter(released.err().map(Error::into_warning));
+    if volume.attachments.iter().filter(|one| !is_surplus(one)).count() > 1 {
+        notes.push(Entry::warning(
+            "several nodes have the device open; they keep it until the next make-available",
+        ));
+    }
+    Ok(notes)
+}

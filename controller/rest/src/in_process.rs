@@ -1,0 +1,177 @@
+//! In-process calls to the REST API on behalf of a client, for the web console and the LINSTOR API.
+//!
+//! Each call passes authentication, authorization, the limits and the audit log like a request from the network.
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::http::request::Builder;
+use axum::http::{Extensions, Method, Request, StatusCode, header};
+use axum::response::Response;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use stor_api::objects::Page;
+use stor_api::problem::Problem;
+use stor_raft::{Header, HttpResponse};
+use tokio::sync::SemaphorePermit;
+use tower::ServiceExt as _;
+
+use crate::auth::authenticate::Peer;
+use crate::problem::Failure;
+use crate::server::leader_proxy::LeaderProxy;
+
+/// Larger than any response of the API.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum number of pages in one list, of 1,000 objects each.
+const MAX_PAGES: usize = 200;
+
+/// The result of an API call. Failures of the caller itself have the same form as those of the API.
+pub type Result<T> = std::result::Result<T, Box<Problem>>;
+
+/// Builds a failure that does not come from the API.
+pub fn problem(status: u16, title: impl Into<String>) -> Box<Problem> {
+    Box::new(Problem {
+        kind: "about:blank".to_owned(),
+        status,
+        title: title.into(),
+        detail: String::new(),
+        remedy: String::new(),
+        placement: Vec::new(),
+    })
+}
+
+/// Percent-encodes text for a path segment or a query value.
+pub fn encode(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// Marks a request that may be authenticated by its source network if it has no token.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AllowSourceNetwork;
+
+/// A client of the API inside the controller's process.
+#[derive(Clone)]
+pub struct Api {
+    router: Router,
+    token: Option<String>,
+    /// The address of the real client, for the limits and the audit log.
+    peer: Option<Peer>,
+}
+
+impl std::fmt::Debug for Api {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Api")
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Api {
+    /// Creates a client of `router` that acts for the sender of the request with the given extensions. Without a
+    /// token, the sender must use the local socket, or be in a network that is mapped to a token.
+    pub fn new(router: Router, token: Option<String>, extensions: &Extensions) -> Self {
+        let peer = extensions.get().copied();
+        Self { router, token, peer }
+    }
+
+    /// The client's token. Empty if it has none.
+    pub fn token(&self) -> &str {
+        self.token.as_deref().unwrap_or_default()
+    }
+
+    /// Sends a request to `path` below `/api/v1`, and returns the body of a successful response.
+    pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Bytes> {
+        self.send(Request::builder().method(method), path, body).await
+    }
+
+    /// Sends a `POST` that fails with status 412 unless the object still has the given revision.
+    pub async fn post_if(&self, revision: u64, path: &str, body: &Value) -> Result<Bytes> {
+        let request = Request::builder().method(Method::POST);
+        self.send(request.header(header::IF_MATCH, revision), path, Some(body))
+            .await
+    }
+
+    async fn send(&self, request: Builder, path: &str, body: Option<&Value>) -> Result<Bytes> {
+        let mut request = request.uri(format!("/api/v1{path}"));
+        request = match &self.token {
+            Some(token) => request.header(header::AUTHORIZATION, format!("Bearer {token}")),
+            None => request.extension(AllowSourceNetwork),
+        };
+        if let Some(peer) = self.peer {
+            request = request.extension(peer);
+        }
+        let request = request
+            .body(body.map_or_else(Body::empty, |body| body.to_string().into()))
+            .map_err(|error| problem(400, format!("invalid request: {error}")))?;
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        let status = response.status();
+        let bytes = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
+        let bytes =
+            bytes.map_err(|error| problem(502, format!("cannot read the API's response: {error}")))?;
+        if status.is_success() {
+            return Ok(bytes);
+        }
+        Err(serde_json::from_slice(&bytes).unwrap_or_else(|_| problem(status.as_u16(), status.to_string())))
+    }
+
+    /// Reads one object.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decode(&self.call(Method::GET, path, None).await?)
+    }
+
+    /// Reads every page of a list. `path` may have a query.
+    pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        self.list_as::<T, T>(path).await
+    }
+
+    /// Like [`Self::list`], but converts each page before it reads the next.
+    pub async fn list_as<T: DeserializeOwned, U: From<T>>(&self, path: &str) -> Result<Vec<U>> {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let (mut items, mut after) = (Vec::new(), String::new());
+        for _ in 0..MAX_PAGES {
+            let page: Page<T> = self
+                .get(&format!("{path}{separator}limit=1000&after={after}"))
+                .await?;
+            items.extend(page.items.into_iter().map(U::from));
+            match page.next {
+                Some(next) => after = encode(&next),
+                None => return Ok(items),
+            }
+        }
+        Err(problem(
+            502,
+            "the list has more than 200,000 entries; use storctl",
+        ))
+    }
+}
+
+/// Decodes the body of a response.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    serde_json::from_slice(bytes)
+        .map_err(|error| problem(502, format!("cannot decode the API's response: {error}")))
+}
+
+/// The API's memory limits, for requests that another protocol serves on the same port.
+impl LeaderProxy {
+    /// Reads a request body. The caller must keep the permit until the request is finished.
+    pub async fn read_body(&self, body: Body) -> Result<(Bytes, Option<SemaphorePermit<'_>>)> {
+        self.admission.read_body(body).await.map_err(boxed)
+    }
+
+    /// Builds a JSON response that counts towards the buffered responses until it is sent.
+    pub async fn json_response(&self, status: StatusCode, body: Vec<u8>) -> Result<Response> {
+        let content_type = Header {
+            name: header::CONTENT_TYPE.to_string(),
+            value: b"application/json".to_vec(),
+        };
+        let response = HttpResponse {
+            status: status.as_u16().into(),
+            headers: vec![content_type],
+            body,
+        };
+        self.admission.admit_response(response).await.map_err(boxed)
+    }
+}
+
+fn boxed(failure: Failure) -> Box<Problem> {
+    Box::new(failure.into_problem())
+}
