@@ -140,6 +140,15 @@ pub fn with_programs(
     run_test(Cluster::start_prepared(Setup::THREE_CONTROLLERS, install)?, test)
 }
 
+/// Runs a test on a cluster that starts after `prepare` has set up its directory.
+pub fn with_prepared(
+    setup: Setup,
+    prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    run_test(Cluster::start_prepared(setup, prepare)?, test)
+}
+
 /// Runs a test on a new cluster on simulated machines.
 pub fn with_machines(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     run_test(Cluster::start_on_machines()?, test)

@@ -1,6 +1,7 @@
 //! Raw HTTP client for sending any method, path and body, bypassing the regular API client.
 
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -58,15 +59,42 @@ pub fn request_within(
     headers: &str,
     body: &str,
 ) -> anyhow::Result<Response> {
-    let mut stream = UnixStream::connect(socket).with_context(|| format!("{}", socket.display()))?;
+    let stream = UnixStream::connect(socket).with_context(|| format!("{}", socket.display()))?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
+    let headers = format!("host: stor\r\ncontent-type: application/json\r\n{headers}");
+    exchange(stream, method, path, &headers, body)
+}
+
+/// Like [`request_within`], to a port on loopback in plain HTTP. It adds no content type.
+pub fn request_to_port(
+    timeout: Duration,
+    port: u16,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> anyhow::Result<Response> {
+    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).with_context(|| format!("port {port}"))?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    let headers = format!("host: 127.0.0.1:{port}\r\n{headers}");
+    exchange(stream, method, path, &headers, body)
+}
+
+fn exchange(
+    mut stream: impl Read + Write,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> anyhow::Result<Response> {
     let length = body.len();
     // A server that rejects an oversized body responds without reading the rest of it.
     let sent = write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nhost: stor\r\nconnection: close\r\ncontent-type: application/json\r\n\
-         {headers}content-length: {length}\r\n\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}"
     );
     match sent {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => return Err(error.into()),

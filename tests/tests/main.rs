@@ -11,6 +11,7 @@ mod faults;
 mod kernel;
 mod kubernetes;
 mod layout;
+mod linstor;
 mod manual;
 mod monitoring;
 mod nemesis;

@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 
-use super::{Kernel, Output, Setup, Vm, disk};
+use super::{Kernel, Output, Setup, Share, Vm, disk};
 use crate::cluster::BINARIES_VAR;
 use crate::wait::IN_VM_VAR;
 use crate::{leftovers, skip};
@@ -44,6 +44,18 @@ pub fn inside(
     disks: &[u64],
     body: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    inside_with_shares(kernel, test, memory, disks, Vec::new(), body)
+}
+
+/// Like [`inside`], with directories of the host that the body needs.
+pub fn inside_with_shares(
+    kernel: &Kernel,
+    test: &str,
+    memory: u32,
+    disks: &[u64],
+    shares: Vec<Share>,
+    body: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     if env::var_os(IN_VM_VAR).is_some() {
         return body();
     }
@@ -52,7 +64,7 @@ pub fn inside(
         return Ok(());
     }
     let root = leftovers::new_root()?;
-    let result = run_in_vm(kernel, test, &root, memory, disks);
+    let result = run_in_vm(kernel, test, &root, memory, disks, shares);
     leftovers::remove(&root);
     let output = result?;
     println!("{}{}", output.stdout, output.stderr);
@@ -70,6 +82,7 @@ fn run_in_vm(
     root: &std::path::Path,
     memory: u32,
     sizes: &[u64],
+    shares: Vec<Share>,
 ) -> anyhow::Result<Output> {
     let mut disks = Vec::new();
     for (number, size) in [SCRATCH_DISK_BYTES].iter().chain(sizes).enumerate() {
@@ -81,7 +94,7 @@ fn run_in_vm(
         kernel: kernel.clone(),
         memory,
         disks,
-        shares: Vec::new(),
+        shares,
     })?;
     vm.run("mkfs.ext4 -q -E nodiscard /dev/ubda && mount /dev/ubda /var/tmp && chmod 1777 /var/tmp")?;
     // If the build directory is below /var/tmp, that mount has hidden it, so bind it again.

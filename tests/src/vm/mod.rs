@@ -30,7 +30,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::leftovers;
 
-pub use inside::{EVERY_STEP, SNAPSHOTS, inside};
+pub use inside::{EVERY_STEP, SNAPSHOTS, inside, inside_with_shares};
 pub use kernel::Kernel;
 
 use kernel::Boot;

@@ -6,6 +6,7 @@ mod device;
 mod device_io;
 mod filesystems;
 mod growth;
+mod linstor;
 mod machine;
 mod nbd;
 mod pods;
