@@ -22,6 +22,16 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     );
     details.open_on = drbd_device::nodes_with_use(row, DeviceUse::Open, observed);
     details.idle_on = drbd_device::nodes_with_use(row, DeviceUse::Idle, observed);
+    let is_growing = |node: &&String| {
+        let engine = observed
+            .node(node)
+            .and_then(|report| report.engines.get(&row.row.volume));
+        engine
+            .and_then(|engine| engine.device_size)
+            .is_some_and(|size| size < row.row.size)
+    };
+    let attached = row.row.owner.iter().chain(row.secondaries.keys());
+    details.growing_on = attached.filter(is_growing).cloned().collect();
     details.retired = row.deletion_deferred;
     details
 }

@@ -11,7 +11,7 @@ use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
 use crate::operations::deletion::delete_volume;
 use crate::properties::{Change, Initial};
-use crate::reply::{Code, Error, Object, Reply, Result};
+use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 /// Validates a size, and rounds it up as the native API will.
 pub(super) fn check_size(kib: Number) -> Result<u64> {
@@ -115,13 +115,13 @@ struct Modify {
 
 pub(super) async fn modify(client: &Client, name: &str, number: &str, input: &Input<'_>) -> Result<Reply> {
     let Modify { size_kib, change } = input.body()?;
-    let (warnings, definition) = (change.check()?, Definition::get(client, name).await?);
+    let (mut warnings, definition) = (change.check()?, Definition::get(client, name).await?);
     if number != "0" || definition.size_kib().is_none() {
         return Err(not_found(name, number));
     }
     let mut size_kib = (size_kib.0 > 0).then(|| check_size(size_kib)).transpose()?;
     if let Some(kib) = size_kib.take_if(|_| definition.volume().is_some()) {
-        resize(client, &definition, kib * 1024).await?;
+        warnings.extend(resize(client, &definition, kib * 1024).await?);
     }
     let apply = |record: &mut DefinitionRecord| {
         change.apply(&mut record.volume_props);
@@ -135,17 +135,21 @@ pub(super) async fn modify(client: &Client, name: &str, number: &str, input: &In
     ))
 }
 
-async fn resize(client: &Client, definition: &Definition, bytes: u64) -> Result<()> {
+/// Waits for the devices too, because clients use the new size at once. Returns warnings about them.
+async fn resize(client: &Client, definition: &Definition, bytes: u64) -> Result<Vec<Entry>> {
     client
         .patch(&definition.path(), json!({"size_bytes": bytes}))
         .await?;
     let mut poll = Poll::new(WORK_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;
-        if volume.size_bytes >= bytes {
-            return Ok(());
+        if volume.size_bytes >= bytes && volume.growing_on.is_empty() {
+            let stuck = volume.attachments.iter().filter(|one| !one.reason.is_empty());
+            return Ok(stuck
+                .map(|one| Entry::warning(&one.reason).on(&one.node))
+                .collect());
         }
-        if volume.growing_to_bytes.is_none() {
+        if volume.size_bytes < bytes && volume.growing_to_bytes.is_none() {
             return Err(Error::new(
                 Code::Failed,
                 format!("the resize of {} was cancelled", definition.name()),

@@ -113,6 +113,9 @@ pub struct VolumeDetails {
     /// The attached, online nodes on which the device is not open. The use on a node in neither list is unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub idle_on: Vec<String>,
+    /// The attached, online nodes on which the device has yet to grow to the volume's size.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growing_on: Vec<String>,
     /// Whether the volume was deleted and is kept only for its snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
@@ -128,6 +131,7 @@ impl VolumeDetails {
             wrapped_key,
             open_on: Vec::new(),
             idle_on: Vec::new(),
+            growing_on: Vec::new(),
             retired: false,
         }
     }

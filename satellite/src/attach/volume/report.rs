@@ -80,6 +80,8 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .and_then(Running::unresponsive_at)
             .is_some_and(|at| at <= Instant::now()),
         device_use: task.drbd.device_use().into(),
+        device_size: (task.device_path.is_some() && task.fixed_size_reason.is_empty())
+            .then_some(task.device_size),
         system_error: task.device_error.clone(),
     })
 }
