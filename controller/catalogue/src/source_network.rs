@@ -79,18 +79,18 @@ impl fmt::Display for Network {
     }
 }
 
-/// Loads the token with the longest prefix that matches `address`, among those that have not expired at time
-/// `at`. It costs one index lookup for each prefix length, however many networks there are.
+/// Loads the token with the longest prefix that matches `address`, unless it has expired at time `at`. A wider
+/// network does not apply then, because its role may be higher. It costs one index lookup for each prefix length,
+/// however many networks there are.
 pub fn token_for<'a>(
     conn: &'a mut SqliteConnection,
     address: IpAddr,
     at: &'a str,
 ) -> Loading<'a, Option<ApiToken>> {
     let networks: serde_json::Value = Network::containing(address).map(|one| one.to_string()).collect();
-    Box::pin(
-        sqlx::query_as(sql::API_TOKEN_BY_NETWORK)
-            .bind(networks.to_string())
-            .bind(at)
-            .fetch_optional(conn),
-    )
+    Box::pin(async move {
+        let query = sqlx::query_as(sql::API_TOKEN_BY_NETWORK).bind(networks.to_string());
+        let found: Option<ApiToken> = query.fetch_optional(conn).await?;
+        Ok(found.filter(|token| !token.is_expired(at)))
+    })
 }

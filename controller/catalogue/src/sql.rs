@@ -67,7 +67,7 @@ statements! {
     API_TOKEN_BY_NETWORK = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
         (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
         FROM json_each(?) j CROSS JOIN source_networks n ON n.network = j.value \
-        CROSS JOIN api_tokens t ON t.name = n.token WHERE t.expires IS NULL OR t.expires > ? ORDER BY j.key LIMIT 1";
+        CROSS JOIN api_tokens t ON t.name = n.token ORDER BY j.key LIMIT 1";
     SOURCE_NETWORK_TOKEN = "SELECT token FROM source_networks WHERE network = ?";
     ADD_SOURCE_NETWORK = "INSERT INTO source_networks (network, token) VALUES (?, ?) ON CONFLICT DO NOTHING";
     COUNT_API_TOKENS = "SELECT COUNT(*) FROM api_tokens";

@@ -3,7 +3,7 @@
 use super::{Apply, ApplyResult, expect_revision};
 use crate::annotation::{self, AnnotationKind, AnnotationWrite};
 use crate::feature_version::ANNOTATIONS;
-use crate::outcome::{Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::sql;
 
@@ -67,6 +67,35 @@ impl Apply<'_> {
                 .await?;
         }
         Ok(stored.map_or(Outcome::Created, |_| Outcome::Changed))
+    }
+
+    /// Rejects a tenant's new volume if another owner has annotated its name. That owner would otherwise take the
+    /// volume for its own, and write its data to it.
+    pub(super) async fn reject_foreign_annotation(&mut self, volume: &str) -> ApplyResult<()> {
+        let stored = annotation::annotation(self.conn, AnnotationKind::Volume, volume, None).await?;
+        if stored.is_none_or(|stored| self.can_see(stored.tenant.as_deref())) {
+            return Ok(());
+        }
+        let (object, difference) = (
+            Object::new(Kind::Volume, volume),
+            "the name is already in use".to_owned(),
+        );
+        Err(Rejected::Exists { object, difference }.into())
+    }
+
+    /// Deletes the annotation that another tenant has stored under the name of a new volume.
+    pub(super) async fn drop_foreign_annotation(
+        &mut self,
+        volume: &str,
+        owner: Option<&str>,
+    ) -> ApplyResult<()> {
+        let kind = AnnotationKind::Volume;
+        let stored = annotation::annotation(self.conn, kind, volume, None).await?;
+        if stored.is_some_and(|stored| stored.tenant.is_some() && stored.tenant.as_deref() != owner) {
+            let delete = sqlx::query(sql::DELETE_ANNOTATION).bind(kind.word()).bind(volume);
+            delete.execute(&mut *self.conn).await?;
+        }
+        Ok(())
     }
 
     /// Returns the owner of the volume that an annotation refers to, if the volume exists. A snapshot that has

@@ -32,6 +32,7 @@ impl Apply<'_> {
             let object = Object::new(Kind::Volume, &into.name);
             return Err(Rejected::Exists { object, difference }.into());
         }
+        self.reject_foreign_annotation(&into.name).await?;
         let size = volume.row.size.max(into.size.unwrap_or(0));
         self.check_quota(volume.spec.tenant.as_deref(), (1, size), &[])
             .await?;

@@ -63,6 +63,7 @@ impl Apply<'_> {
             let object = Object::new(Kind::Volume, &new.name);
             return Err(Rejected::Exists { object, difference }.into());
         }
+        self.reject_foreign_annotation(&new.name).await?;
         self.require_class(new.spec.class.as_deref()).await?;
         // A volume restored from a tenant's snapshot must belong to the same tenant.
         if new.spec.tenant != snapshot.tenant {

@@ -43,6 +43,7 @@ impl Apply<'_> {
             let reason = format!("another volume named {} was just deleted", new.name);
             return Err(Rejected::PlacementStale { reason }.into());
         }
+        self.reject_foreign_annotation(&new.name).await?;
         self.require_class(new.spec.class.as_deref()).await?;
         self.check_quota(new.spec.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
@@ -87,6 +88,8 @@ impl Apply<'_> {
     }
 
     pub(super) async fn insert_volume(&mut self, new: &NewVolume, unformatted: bool) -> ApplyResult<()> {
+        self.drop_foreign_annotation(&new.name, new.spec.tenant.as_deref())
+            .await?;
         sqlx::query(sql::INSERT_VOLUME)
             .bind(new.id.to_string())
             .bind(&new.name)

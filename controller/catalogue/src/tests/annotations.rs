@@ -165,6 +165,22 @@ async fn annotation_belongs_to_the_owner_of_the_volume() {
 }
 
 #[tokio::test]
+async fn annotation_and_volume_of_different_owners_are_not_joined() {
+    let mut c = with_tenants().await;
+    run_as(&mut c, None, set(Volume, "v1", "x", 0)).await.unwrap();
+    let mut new = volume(1);
+    new.spec.tenant = Some("a".to_owned());
+    let reply = run_as(&mut c, Some("a"), Action::CreateVolume(new)).await;
+    assert!(matches!(reply, Err(Rejected::Exists { .. })), "{reply:?}");
+
+    run_as(&mut c, Some("a"), set(Volume, "v2", "x", 0))
+        .await
+        .unwrap();
+    create_volume(&mut c, 2, None).await;
+    assert_eq!(get(&mut c, Volume, "v2").await, None);
+}
+
+#[tokio::test]
 async fn annotation_of_a_shared_object_is_read_only_for_tenants() {
     let mut c = with_tenants().await;
     c.conn

@@ -45,7 +45,7 @@ fn source_network_has_one_canonical_form() {
 }
 
 #[tokio::test]
-async fn source_network_selects_the_longest_unexpired_match() {
+async fn source_network_selects_the_longest_match_unless_it_has_expired() {
     let mut c = Catalogue::new().await;
     for action in [
         add("wide", &["10.0.0.0/8", "fd00::/64"], None),
@@ -57,7 +57,8 @@ async fn source_network_selects_the_longest_unexpired_match() {
     for (address, token) in [
         ("10.2.0.1", Some("wide")),
         ("fd00::5", Some("wide")),
-        ("10.1.1.1", Some("narrow")),
+        ("10.1.1.2", Some("narrow")),
+        ("10.1.1.1", None),
         ("::ffff:10.1.0.1", Some("narrow")),
         ("11.0.0.1", None),
         ("fd00:0:0:1::5", None),
@@ -68,7 +69,7 @@ async fn source_network_selects_the_longest_unexpired_match() {
     assert!(matches!(c.run(again.clone()).await, Err(Rejected::Exists { .. })));
     let (name, expect) = ("narrow".into(), None);
     c.run(Action::DeleteApiToken { name, expect }).await.unwrap();
-    assert_eq!(token_for(&mut c, "10.1.1.1").await.unwrap(), "wide");
+    assert_eq!(token_for(&mut c, "10.1.1.2").await.unwrap(), "wide");
     assert_eq!(c.run(again).await, Ok(Outcome::Created));
 }
 

@@ -354,11 +354,13 @@ pub(super) async fn delete(client: &Client, name: &str, node: &str) -> Result<Re
             ))
             .await?;
     }
+    // Clients delete a diskless resource to detach it, and must be able to do so from a dead node.
+    let offline = resource.replica.map_or(Offline::Fence, |_| Offline::Refuse);
     release(
         client,
         definition,
         |attachment| attachment.node == resource.node,
-        Offline::Fence,
+        offline,
     )
     .await?;
     let pending = match resource.replica {

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::json;
+use stor_api::objects::{Attachment, AttachmentState};
 use stor_api::size;
 
 use super::check_volume_number;
@@ -10,6 +11,7 @@ use crate::input::{Input, Number};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
 use crate::operations::deletion::delete_volume;
+use crate::operations::devices::RECONNECT_TIMEOUT;
 use crate::properties::{Change, Initial};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
@@ -143,7 +145,9 @@ async fn resize(client: &Client, definition: &Definition, bytes: u64) -> Result<
     let mut poll = Poll::new(WORK_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;
-        if volume.size_bytes >= bytes && volume.growing_on.is_empty() {
+        let is_unknown = |one: &Attachment| one.state == AttachmentState::Unknown;
+        let may_report = volume.attachments.iter().any(is_unknown) && poll.elapsed() < RECONNECT_TIMEOUT;
+        if volume.size_bytes >= bytes && volume.growing_on.is_empty() && !may_report {
             let stuck = volume.attachments.iter().filter(|one| !one.reason.is_empty());
             return Ok(stuck
                 .map(|one| Entry::warning(&one.reason).on(&one.node))

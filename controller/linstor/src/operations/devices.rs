@@ -28,7 +28,7 @@ use crate::reply::{Code, Entry, Error, Result};
 /// Time for the report that a device was closed. Clients close it and send their next request at once.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a node to reconnect after a restart of its satellite or a change of leader.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a detach. An offline node is fenced after 30 s.
 const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time for the first report of a device's use. An older satellite never sends one.
@@ -90,7 +90,8 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
         })?;
     let is_new = attach(client, definition, key, formats).await?;
     let result = wait_for_device(client, definition, key, (is_multiple || !is_new, formats)).await;
-    if is_new && result.is_err() {
+    // After a timeout the attach continues, so that a slow mkfs can finish.
+    if is_new && result.as_ref().is_err_and(|error| error.code != Code::Busy) {
         client
             .delete(&format!("{}/attachments/{key}", definition.path()))
             .await?;
