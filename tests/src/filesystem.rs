@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::clients::{run, run_ok};
-use crate::wait;
+use crate::clients::{run_ok, unmount};
 
 /// The file system type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,13 +62,9 @@ impl FileSystem {
         .map(drop)
     }
 
-    /// Unmounts the file system. This also works after its device has been lost.
+    /// Unmounts the file system and waits until it has released its device.
     pub fn unmount(&self) -> anyhow::Result<()> {
-        // A process that has just exited may hold a file open for a moment.
-        wait::that(wait::LONG, "the file system is unmounted", || {
-            let outcome = run("umount", &[self.mount_point.to_string_lossy()])?;
-            Ok(if outcome.ok { Ok(()) } else { Err(outcome.stderr) })
-        })
+        unmount(&self.device, &self.mount_point)
     }
 
     /// Checks the consistency of the unmounted file system.

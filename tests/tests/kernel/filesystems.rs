@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::AttachmentSpec;
-use stor_tests::clients::run_ok;
+use stor_tests::clients::{run_ok, unmount};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::volume::{self, Volume};
@@ -122,7 +122,7 @@ fn check_clone_mounts_alongside(
         "cmp",
         &[tree.join("kept").to_string_lossy(), original.to_string_lossy()],
     )?;
-    run_ok("umount", &[tree.to_string_lossy()])?;
+    unmount(device.as_ref(), &tree)?;
     run_ok("xfs_repair", &["-n", &device])?;
     clone.detach(CLIENT)?;
     storctl(cluster, &["volume", "delete", "clone", "--yes"]).map(drop)

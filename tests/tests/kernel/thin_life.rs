@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{Snapshot, SnapshotCopyState};
-use stor_tests::clients::run_ok;
+use stor_tests::clients::{run_ok, unmount};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::vm::SNAPSHOTS;
@@ -221,7 +221,7 @@ fn check_clone(cluster: &Cluster, first: &Path) -> anyhow::Result<()> {
         &[&device, tree.to_str().context("the path is not UTF-8")?],
     )?;
     check_same_contents(&tree.join("file"), first)?;
-    run_ok("umount", &[tree.to_string_lossy()])?;
+    unmount(device.as_ref(), &tree)?;
     clone.detach(CLIENT)
 }
 

@@ -58,17 +58,13 @@ fn clone_of_ext4_under_write_load_is_consistent() -> anyhow::Result<()> {
         ensure!(status == 0, "{stdout} {stderr}");
         let clone = Volume::of(cluster, &clone_name);
         let attached = clone.attach(CLIENT, "fuse", false)?;
-        let other = cluster.scratch().join("clone");
-        fs::create_dir(&other)?;
-        run_ok(
-            "mount",
-            &[attached.device.clone(), other.to_string_lossy().into_owned()],
-        )?;
-        let kept = fs::read(other.join("kept"))?;
-        run_ok("umount", &[other.to_string_lossy()])?;
+        let tree = cluster.scratch().join("clone");
+        let cloned = FileSystem::mount_existing(Kind::Ext4, Path::new(&attached.device), tree)?;
+        let kept = fs::read(cloned.mount_point().join("kept"))?;
+        cloned.unmount()?;
         ensure!(kept == b"before the snapshot");
         // The mount has replayed the journal.
-        run_ok("e2fsck", &["-fn", &attached.device])?;
+        cloned.check()?;
         clone.detach(CLIENT)?;
         disk.unmount()?;
         disk.check()?;

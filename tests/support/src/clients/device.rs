@@ -9,7 +9,7 @@ use rustix::process::geteuid;
 
 use super::fio::check_fio_file;
 use super::pattern::write_pattern;
-use super::{run, run_ok};
+use super::{run, run_ok, unmount};
 
 /// Size in bytes of the file that is copied into a file system.
 const FILE_SIZE: u64 = 24 << 20;
@@ -50,7 +50,7 @@ pub fn check_file_system(kind: &str, device: &str, scratch: &Path) -> anyhow::Re
             .context("the scratch directory is not valid UTF-8")?;
         run_ok("mount", &["-o", "discard", device, mount_point])?;
         let result = work();
-        run_ok("umount", &[mount_point])?;
+        unmount(device.as_ref(), mount_point.as_ref())?;
         result
     };
     let copy = mount_point.join("file");
