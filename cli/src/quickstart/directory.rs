@@ -118,8 +118,9 @@ impl Layout {
         self.dir.join("run").join(format!("{name}.pid"))
     }
 
+    /// Returns a node's device directory. Its parent stands for the node's `/dev`, and gets the DRBD links.
     pub(crate) fn devices(&self, node: &str) -> PathBuf {
-        self.dir.join("run/dev").join(node)
+        self.dir.join("run/dev").join(node).join("stor")
     }
 
     pub(crate) fn log(&self, name: &str) -> PathBuf {

@@ -11,7 +11,7 @@
 //! DIR/k1                 state of the diskless node
 //! DIR/run/NAME.start     restarts a daemon in the background
 //! DIR/run/NAME.pid       written by NAME.start, removed when the cluster is stopped
-//! DIR/run/dev/sN         devices of volumes attached on a storage node
+//! DIR/run/dev/sN         stands for /dev of a storage node
 //! DIR/log/NAME.log       log of a daemon
 //! ```
 //!

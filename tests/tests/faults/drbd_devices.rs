@@ -56,7 +56,7 @@ fn request(cluster: &Cluster, volume: Volume<'_>, node: &str, formats: bool) -> 
 }
 
 fn link(cluster: &Cluster, name: &str) -> PathBuf {
-    cluster.dir().join("run/dev/drbd/by-res").join(name).join("0")
+    cluster.dir().join(format!("run/dev/{NODE}/drbd/by-res/{name}/0"))
 }
 
 /// Waits for the attachment, and checks that the link then points to its device.

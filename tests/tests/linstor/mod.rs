@@ -28,7 +28,7 @@ const NODES: [&str; 4] = [CLIENT, "s1", "s2", "s3"];
 
 /// Runs a test on a cluster with three controllers whose nodes can create block devices.
 fn with_devices(test: &str, body: impl FnOnce(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    cluster::with_prepared(Setup::THREE_CONTROLLERS, separate_device_directories, |cluster| {
+    cluster::with_prepared(Setup::THREE_CONTROLLERS, separate_client_devices, |cluster| {
         if let Some(missing) = skip::missing_transport(cluster, CLIENT, "fuse")? {
             skip::skipped(test, &missing);
             return Ok(());
@@ -39,7 +39,7 @@ fn with_devices(test: &str, body: impl FnOnce(&Cluster) -> anyhow::Result<()>) -
 
 /// The directory that stands for a node's `/dev`.
 fn dev(cluster: &Cluster, node: &str) -> PathBuf {
-    cluster.dir().join("dev").join(node)
+    cluster.dir().join("run/dev").join(node)
 }
 
 /// The path under which LINSTOR's clients open a resource on `node`.
@@ -47,15 +47,14 @@ fn by_res(cluster: &Cluster, node: &str, resource: &str) -> PathBuf {
     dev(cluster, node).join("drbd/by-res").join(resource).join("0")
 }
 
-/// Wraps `stor-satellite` in a script that gives each node a `/dev` of its own. Otherwise the nodes of one
-/// machine share their `drbd/by-res` links. The quickstart passes `--device-dir` last, if at all.
-fn separate_device_directories(dir: &Path) -> anyhow::Result<()> {
+/// Wraps `stor-satellite` in a script that gives the client node a `/dev` of its own, as the other nodes have.
+/// Otherwise all clusters of the machine share its `drbd/by-res` links.
+fn separate_client_devices(dir: &Path) -> anyhow::Result<()> {
     let program = dir.with_file_name("bin").join("stor-satellite");
     fs::rename(&program, program.with_extension("real"))?;
     let script = format!(
         "#!/bin/bash\n\
-         [[ ${{*: -2:1}} != --device-dir ]] || set -- \"${{@:1:$#-2}}\"\n\
-         [[ \"$1 $2\" != 'run --node' ]] || set -- \"$@\" --device-dir \"{}/dev/$3/stor\"\n\
+         export STOR_DEVICE_DIR='{}/run/dev/{CLIENT}/stor'\n\
          exec \"$0.real\" \"$@\"\n",
         dir.display()
     );

@@ -40,7 +40,7 @@ fn client_carries_on_after_leader_is_killed() -> anyhow::Result<()> {
             .arg(wait::LONG.as_secs().to_string())
             .arg(venv()?.join("bin/python"))
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/linstor/scenario.py"))
-            .args([cluster.dir().join("dev"), ca])
+            .args([cluster.dir().join("run/dev"), ca])
             .env(
                 "TOKEN",
                 storctl(cluster, "token create python --role operator")?.trim(),
