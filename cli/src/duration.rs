@@ -1,4 +1,4 @@
-//! Formatting of durations in messages.
+//! Formatting of durations and times in messages.
 
 use std::time::Duration;
 
@@ -10,5 +10,13 @@ pub(crate) fn seconds(time: Duration) -> String {
         format!("{} s", time.as_secs())
     } else {
         format!("{:.1} s", time.as_secs_f64())
+    }
+}
+
+/// Formats an RFC 3339 timestamp without fractional seconds.
+pub(crate) fn short_time(time: &str) -> String {
+    match time.parse::<jiff::Timestamp>() {
+        Ok(time) => time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
+        Err(_) => time.to_owned(),
     }
 }

@@ -15,6 +15,7 @@ mod connection;
 mod context;
 mod duration;
 mod error;
+mod existing;
 mod global_options;
 mod key_file;
 mod output;

@@ -100,6 +100,10 @@ fn rejection(status: u16) -> Vec<(u16, String)> {
     vec![(status, serde_json::to_string(&problem(status)).unwrap())]
 }
 
+fn not_found() -> (u16, String) {
+    rejection(404).remove(0)
+}
+
 fn volume(state: VolumeState) -> Volume {
     Volume {
         name: "db1".into(),
@@ -266,6 +270,7 @@ fn timeout_exits_with_7() {
 #[test]
 fn create_waits_and_json_output_is_only_the_volume() {
     let fake = fake(vec![
+        not_found(),
         volume_response(VolumeState::Creating),
         volume_response(VolumeState::Creating),
         volume_response(VolumeState::Healthy),
@@ -274,7 +279,7 @@ fn create_waits_and_json_output_is_only_the_volume() {
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     let printed: Volume = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(printed, volume(VolumeState::Healthy));
-    assert_eq!(fake.requests.lock().unwrap()[0], "POST /api/v1/volumes HTTP/1.1");
+    assert_eq!(fake.requests.lock().unwrap()[1], "POST /api/v1/volumes HTTP/1.1");
 }
 
 #[test]
@@ -282,19 +287,27 @@ fn existing_volume_is_not_reported_as_created() {
     let fake = fake(vec![volume_response(VolumeState::Healthy)]);
     let output = storctl(&fake.url, "volume create db1 1Gi");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
+    let statement = "volume db1 already exists (since 2026-01-01 00:00:00Z); nothing was copied or changed\n";
+    assert_eq!(out(&output), statement);
+    let output = storctl(&fake.url, "volume create db1 1Gi -o json");
+    assert_eq!(err(&output), format!("note: {statement}"));
+
+    fake.requests.lock().unwrap().clear();
+    let output = storctl(&fake.url, "volume create db1 1Gi --if-exists fail");
+    assert_eq!(output.status.code(), Some(4), "{}", err(&output));
     assert_eq!(
-        out(&output),
-        "volume db1 already exists, nothing was changed: 1.0 GiB on s1\n"
+        *fake.requests.lock().unwrap(),
+        ["GET /api/v1/volumes/db1 HTTP/1.1"]
     );
 }
 
 #[test]
 fn no_wait_returns_immediately() {
-    let fake = fake(vec![volume_response(VolumeState::Creating)]);
+    let fake = fake(vec![not_found(), volume_response(VolumeState::Creating)]);
     let output = storctl(&fake.url, "volume create db1 1Gi --no-wait");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert_eq!(out(&output), "volume db1 is being created: 1.0 GiB on s1\n");
-    assert_eq!(fake.requests.lock().unwrap().len(), 1);
+    assert_eq!(fake.requests.lock().unwrap().len(), 2);
 }
 
 #[test]
@@ -477,7 +490,7 @@ fn quickstart_rejects_dry_run() {
 #[test]
 fn dry_run_prints_the_plan_and_changes_nothing() {
     let plan = r#"{"steps":["create volume db1"],"placement":[{"node":"s1","pool":"sp01","chosen":true,"reason":""}]}"#;
-    let fake = fake(vec![(200, plan.into())]);
+    let fake = fake(vec![not_found(), (200, plan.into())]);
     let output = storctl(&fake.url, "volume create db1 1Gi --dry-run");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert!(
@@ -487,7 +500,10 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
     );
     assert_eq!(
         *fake.requests.lock().unwrap(),
-        ["POST /api/v1/volumes?dry_run=true HTTP/1.1"]
+        [
+            "GET /api/v1/volumes/db1 HTTP/1.1",
+            "POST /api/v1/volumes?dry_run=true HTTP/1.1"
+        ]
     );
 }
 
@@ -502,7 +518,7 @@ fn rejected_placement_lists_every_node() {
         chosen: false,
         reason: "no tag nvme".into(),
     }];
-    let fake = fake(vec![(422, serde_json::to_string(&problem).unwrap())]);
+    let fake = fake(vec![not_found(), (422, serde_json::to_string(&problem).unwrap())]);
     let output = storctl(&fake.url, "volume create db1 1Gi --tag nvme");
     assert_eq!(output.status.code(), Some(1), "{}", err(&output));
     assert!(

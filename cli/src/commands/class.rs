@@ -12,6 +12,7 @@ use stor_api::objects::{
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::IfExists;
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm};
 use crate::parse;
@@ -56,6 +57,8 @@ pub(crate) enum ClassVerb {
         /// [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         request_timeout: Option<u32>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// List classes
     List,
@@ -90,7 +93,10 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             sector_size,
             silence_timeout,
             request_timeout,
+            if_exists,
         } => {
+            let lookup = context.client.class(&name).await;
+            let existing = if_exists.check_lookup(&format!("class {name}"), lookup, |_| None)?;
             let replicas = replicas.unwrap_or(0);
             let mut spec = ClassRequest::from(ClassSpec {
                 name,
@@ -108,9 +114,9 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
                 return context.out.plan(&context.client.plan_class(&spec).await?);
             }
             let class = context.client.create_class_with(&spec).await?;
-            context
-                .out
-                .object(&class, |class| format!("class {} created\n", class.spec.name))
+            context.out.created(existing, &class, |class| {
+                format!("class {} created\n", class.spec.name)
+            })
         }
         ClassVerb::List => context.out.list(
             context.client.classes_with_details().await?,

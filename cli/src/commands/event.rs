@@ -5,6 +5,7 @@ use stor_api::objects::{Event, Severity};
 use stor_input::text::printable;
 
 use crate::context::Context;
+pub(crate) use crate::duration::short_time;
 use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::output::{Format, print};
@@ -92,14 +93,6 @@ fn severity(severity: Severity) -> (&'static str, Tone) {
         Severity::Info => ("info", Tone::Faint),
         Severity::Warning => ("warning", Tone::Warn),
         Severity::Error => ("error", Tone::Bad),
-    }
-}
-
-/// Formats an RFC 3339 timestamp without fractional seconds.
-pub(crate) fn short_time(time: &str) -> String {
-    match time.parse::<jiff::Timestamp>() {
-        Ok(time) => time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
-        Err(_) => time.to_owned(),
     }
 }
 

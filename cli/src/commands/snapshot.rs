@@ -13,6 +13,7 @@ use crate::commands::event::short_time;
 use crate::commands::volume;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::existing::{IfExists, found, timestamp_name};
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm, width};
 use crate::parse;
@@ -36,9 +37,11 @@ impl std::fmt::Display for Name {
 pub(crate) enum SnapshotVerb {
     /// Create a snapshot of a volume, or of several volumes at the same instant
     Create {
-        /// Snapshots to create; if several are given, either all or none are created
-        #[arg(required = true, value_name = "VOLUME@NAME", value_parser = new_snapshot)]
+        /// Snapshots to create, named after the time unless @NAME is given; either all or none are created
+        #[arg(required = true, value_name = "VOLUME[@NAME]", add = completion::volumes(), value_parser = new_snapshot)]
         snapshots: Vec<Name>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// List snapshots
     List {
@@ -57,6 +60,8 @@ pub(crate) enum SnapshotVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// Show the details of a snapshot, including its replicas and their space usage
     Describe {
@@ -92,9 +97,13 @@ pub(crate) fn existing(text: &str) -> Result<Name, String> {
     }
 }
 
-/// Parses the name of a snapshot that may not exist yet.
+/// Parses the name of a snapshot that may not exist yet. Without `@NAME`, it is named after the time.
 pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
-    let snapshot = existing(text)?;
+    let snapshot = if text.is_empty() || text.contains('@') {
+        existing(text)?
+    } else {
+        existing(&format!("{text}@{}", timestamp_name()))?
+    };
     name::check(Kind::Snapshot, &snapshot.name).map_err(|e| e.to_string())?;
     Ok(snapshot)
 }
@@ -103,15 +112,17 @@ pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
 pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
-        SnapshotVerb::Create { snapshots } => create(context, &snapshots).await,
-        SnapshotVerb::Restore { snapshot, name } => volume::restore_snapshot(context, snapshot, name).await,
+        SnapshotVerb::Create { snapshots, if_exists } => create(context, &snapshots, if_exists).await,
+        SnapshotVerb::Restore {
+            snapshot,
+            name,
+            if_exists,
+        } => volume::restore_snapshot(context, snapshot, name, if_exists).await,
         SnapshotVerb::List { volume, of } => {
             let volume = volume.or(of);
             let empty_message = match &volume {
                 Some(volume) => format!("volume {} has no snapshots", client.volume(volume).await?.name),
-                None => {
-                    "no snapshots found; create one with `storctl snapshot create VOLUME@NAME`".to_owned()
-                }
+                None => "no snapshots found; create one with `storctl snapshot create VOLUME`".to_owned(),
             };
             let snapshots = client
                 .snapshots(&Filter {
@@ -135,7 +146,16 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
     }
 }
 
-async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
+async fn create(context: &Context, names: &[Name], if_exists: IfExists) -> Result<(), Failure> {
+    let mut existing = Vec::new();
+    for name in names {
+        // The name of a failed or deleted snapshot is free.
+        if let Some(old) = found(context.client.snapshot(&name.volume, &name.name).await)?
+            && matches!(old.state, SnapshotState::Creating | SnapshotState::Ready)
+        {
+            existing.push(if_exists.check(&format!("snapshot {name}"), Some(&old.created))?);
+        }
+    }
     let spec = SnapshotsSpec {
         snapshots: names
             .iter()
@@ -149,10 +169,12 @@ async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
         return Ok(());
     }
     let volumes: Vec<&str> = names.iter().map(|name| name.volume.as_str()).collect();
-    warn_of_copying(context, &volumes).await?;
+    if existing.is_empty() {
+        warn_of_copying(context, &volumes).await?;
+    }
     let page = context.client.create_snapshots(&spec).await?;
     if context.no_wait {
-        return context.out.object(&page, |page| {
+        return context.out.created(existing, &page, |page| {
             let line = |snapshot: &Snapshot| {
                 format!(
                     "snapshot {}@{} is being created\n",
@@ -170,7 +192,7 @@ async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
         items: created,
         next: None,
     };
-    context.out.object(&page, |page| {
+    context.out.created(existing, &page, |page| {
         let line = |snapshot: &Snapshot| {
             let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
             format!(

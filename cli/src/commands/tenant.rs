@@ -11,6 +11,7 @@ use crate::commands::completion;
 use crate::commands::token;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::{Existing, IfExists};
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, Format, confirm};
 use crate::parse;
@@ -44,6 +45,8 @@ pub(crate) enum TenantVerb {
         /// Write the tokens to this new file as a Kubernetes Secret, instead of into the values
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, requires = "kubernetes")]
         secret_file: Option<PathBuf>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// Print the Helm values for an existing tenant, with new tokens; revokes the previous join token
     HelmValues {
@@ -136,7 +139,11 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             snapshots,
             kubernetes,
             secret_file,
+            if_exists,
         } => {
+            let lookup = client.tenant(&name).await;
+            let existing =
+                if_exists.check_lookup(&format!("tenant {name}"), lookup, |one| Some(&one.created))?;
             let spec = TenantSpec {
                 name,
                 pools: pool,
@@ -148,7 +155,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 return kubernetes::print_values(context, &spec.name, Some(&spec), secret_file.as_deref())
                     .await;
             }
-            create(context, &spec).await
+            create(context, &spec, existing).await
         }
         TenantVerb::HelmValues { name, secret_file } => {
             kubernetes::print_values(context, &name, None, secret_file.as_deref()).await
@@ -208,12 +215,12 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
     }
 }
 
-async fn create(context: &Context, spec: &TenantSpec) -> Result<(), Failure> {
+async fn create(context: &Context, spec: &TenantSpec, existing: Option<Existing>) -> Result<(), Failure> {
     if context.handle_dry_run(&Wish::CreateTenant(spec)).await? {
         return Ok(());
     }
     let tenant = context.client.create_tenant(spec).await?;
-    context.out.object(&tenant, |tenant| {
+    context.out.created(existing, &tenant, |tenant| {
         let name = &tenant.name;
         format!(
             "tenant {name} created; next, create an API token (`storctl tenant token {name}`) and \

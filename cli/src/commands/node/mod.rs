@@ -17,6 +17,7 @@ use crate::commands::join_token;
 use crate::commands::volume::{left_behind, tombstones};
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::IfExists;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, Format, width};
 use crate::parse;
@@ -40,6 +41,8 @@ pub(crate) enum NodeVerb {
         /// Tenant that owns the diskless node [default: none]
         #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "diskless")]
         tenant: Option<String>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// List nodes
     List,
@@ -113,6 +116,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             diskless,
             property,
             tenant,
+            if_exists,
         } => {
             let kind = if diskless {
                 NodeKind::Diskless
@@ -129,6 +133,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
                     properties,
                     tenant,
                 },
+                if_exists,
             )
             .await
         }
@@ -233,7 +238,12 @@ async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), F
     Ok(())
 }
 
-async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
+async fn create(context: &Context, spec: &NodeSpec, if_exists: IfExists) -> Result<(), Failure> {
+    let lookup = context.client.node(&spec.name).await;
+    let outcome = match if_exists.check_lookup(&format!("node {}", spec.name), lookup, |_| None)? {
+        Some(_) => "is already registered",
+        None => "registered",
+    };
     if context.handle_dry_run(&Wish::CreateNode(spec)).await? {
         return Ok(());
     }
@@ -247,7 +257,7 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
     };
     context.out.object(&node, |node| {
         format!(
-            "node {} registered; run this command on the node:\n\n  {}\n",
+            "node {} {outcome}; run this command on the node:\n\n  {}\n",
             node.name,
             line.as_deref().unwrap_or("stor-satellite run")
         )

@@ -9,29 +9,39 @@ use super::created_from_message;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::Existing;
 use crate::output::Done;
 use crate::wait::{self, PollResult};
 
-pub(super) async fn clone(context: &Context, source: &str, spec: &RestoreSpec) -> Result<(), Failure> {
+pub(super) async fn clone(
+    context: &Context,
+    source: &str,
+    spec: &RestoreSpec,
+    existing: Option<Existing>,
+) -> Result<(), Failure> {
     if context
         .handle_dry_run(&Wish::Clone { volume: source, spec })
         .await?
     {
         return Ok(());
     }
-    snapshot::warn_of_copying(context, &[source]).await?;
+    if existing.is_none() {
+        snapshot::warn_of_copying(context, &[source]).await?;
+    }
     context.client.clone_volume(source, spec).await?;
     if context.no_wait {
-        let message = format!("volume {} is being created from {source}", spec.name);
+        let message = format!("volume {} is being created from {source}\n", spec.name);
         return context
             .out
-            .done(&Done::new("volume", &spec.name, "creating"), &message);
+            .created(existing, &Done::new("volume", &spec.name, "creating"), |_| {
+                message
+            });
     }
     let operation = format!("creation of volume {}", spec.name);
     let volume = wait::until(context, &operation, || poll_clone(context, source, &spec.name)).await?;
-    context
-        .out
-        .object(&volume, |volume| created_from_message(volume, source, true))
+    context.out.created(existing, &volume, |volume| {
+        created_from_message(volume, source, true)
+    })
 }
 
 async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollResult<Volume>, Failure> {

@@ -13,6 +13,7 @@ use crate::commands::completion;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::existing::{Existing, IfExists};
 use crate::key_file::KeyFile;
 use crate::parse::{self, VolumeSize};
 use crate::wait::{self, PollResult};
@@ -47,6 +48,8 @@ pub(crate) enum VolumeVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// List volumes
     List {
@@ -153,6 +156,8 @@ pub(crate) struct CreateArgs {
     /// Tenant that owns the volume [default: the tenant of your token, if any]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
     tenant: Option<String>,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// Runs a `storctl volume` subcommand.
@@ -209,13 +214,18 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             };
             context.for_each(&names, delete).await
         }
-        VolumeVerb::Clone { source, name } => {
+        VolumeVerb::Clone {
+            source,
+            name,
+            if_exists,
+        } => {
             let from_volume = Some(source);
             restore(
                 context,
                 CreateArgs {
                     name,
                     from_volume,
+                    if_exists,
                     ..CreateArgs::default()
                 },
             )
@@ -234,6 +244,7 @@ pub(crate) async fn restore_snapshot(
     context: &Context,
     from: snapshot::Name,
     name: String,
+    if_exists: IfExists,
 ) -> Result<(), Failure> {
     let from_snapshot = Some(from);
     restore(
@@ -241,6 +252,7 @@ pub(crate) async fn restore_snapshot(
         CreateArgs {
             name,
             from_snapshot,
+            if_exists,
             ..CreateArgs::default()
         },
     )
@@ -261,8 +273,19 @@ async fn find(client: &Client, name: &str) -> Result<VolumeDetails, Failure> {
     }
 }
 
+/// Applies `--if-exists` to the name of a new volume.
+pub(crate) async fn check_existing(
+    context: &Context,
+    name: &str,
+    if_exists: IfExists,
+) -> Result<Option<Existing>, Failure> {
+    let lookup = context.client.volume(name).await;
+    if_exists.check_lookup(&format!("volume {name}"), lookup, |volume| Some(&volume.created))
+}
+
 /// Creates a volume from a snapshot, or as a clone of another volume.
 async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let existing = check_existing(context, &args.name, args.if_exists).await?;
     let spec = RestoreSpec {
         name: args.name,
         size_bytes: args.size.map(|size| size.bytes),
@@ -276,7 +299,7 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     };
     let from = match (args.from_snapshot, args.from_volume) {
         (Some(from), _) => from,
-        (None, Some(volume)) => return clone::clone(context, &volume, &spec).await,
+        (None, Some(volume)) => return clone::clone(context, &volume, &spec, existing).await,
         (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
     };
     let request = Wish::Restore {
@@ -287,16 +310,15 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     if context.handle_dry_run(&request).await? {
         return Ok(());
     }
-    snapshot::warn_of_copying(context, &[from.volume.as_str()]).await?;
-    let volume = context.client.restore(&from.volume, &from.name, &spec).await?;
-    if context.no_wait {
-        return context.out.object(&volume, |volume| {
-            created_from_message(volume, &from.to_string(), false)
-        });
+    if existing.is_none() {
+        snapshot::warn_of_copying(context, &[from.volume.as_str()]).await?;
     }
-    let volume = wait_until_created(context, &spec.name).await?;
-    context.out.object(&volume, |volume| {
-        created_from_message(volume, &from.to_string(), true)
+    let mut volume = context.client.restore(&from.volume, &from.name, &spec).await?;
+    if !context.no_wait {
+        volume = wait_until_created(context, &spec.name).await?;
+    }
+    context.out.created(existing, &volume, |volume| {
+        created_from_message(volume, &from.to_string(), !context.no_wait)
     })
 }
 
@@ -330,6 +352,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
             size::BLOCK
         ));
     }
+    let existing = check_existing(context, &spec.name, args.if_exists).await?;
     if context.dry_run {
         return context.out.plan(&context.client.plan_volume(&spec).await?);
     }
@@ -339,18 +362,14 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         let opened = key_file.open(&existing, volume.wrapped_key.as_deref());
         opened.map_err(|failure| Failure::new(Exit::Conflict, failure.title).help("choose another name"))?;
     }
-    // A new volume is always in the state `Creating` in the response to the create request.
-    let already_existed = volume.state != VolumeState::Creating;
     if !context.no_wait {
         volume.volume = wait_until_created(context, &spec.name).await?;
     }
-    context.out.object(&volume, |volume| {
+    context.out.created(existing, &volume, |volume| {
         let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
         let (name, size) = (&volume.name, size::format(volume.size_bytes));
         let state = if volume.state == VolumeState::Creating {
             "is being created"
-        } else if already_existed {
-            "already exists, nothing was changed"
         } else {
             "created"
         };
