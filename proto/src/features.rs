@@ -42,6 +42,9 @@ impl Features {
     /// The satellite acts on `Engine.drbd_name` and `Engine.filesystem`.
     pub const DRBD_DEVICES: Self = Self(1 << 17);
 
+    /// The satellite responds to a `ProbeRequest`.
+    pub const REPLICA_PROBE: Self = Self(1 << 18);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -53,6 +56,7 @@ impl Features {
             | Self::ENGINE_CHANGES.0
             | Self::TRANSFERS.0
             | Self::REJOIN.0
+            | Self::REPLICA_PROBE.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );

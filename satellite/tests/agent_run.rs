@@ -231,6 +231,67 @@ async fn replica_is_created_served_and_deleted() {
     .await;
 }
 
+/// Sends `count` probes at once. Returns the number of replicas and of snapshot replicas in all responses.
+async fn probe(connection: &mut FakeSession, volume: Uuid, count: u64) -> (usize, usize) {
+    for id in 0..count {
+        let volume_id = volume.to_string();
+        connection
+            .send(FromController::ProbeRequest(proto::ProbeRequest {
+                id,
+                volume_id,
+            }))
+            .await;
+    }
+    let (mut open, mut found) = ((0..count).collect::<std::collections::BTreeSet<_>>(), (0, 0));
+    while !open.is_empty() {
+        if let proto::from_satellite::Kind::ProbeResponse(response) = connection.receive().await {
+            assert!(open.remove(&response.id));
+            found = (
+                found.0 + response.replicas.len(),
+                found.1 + response.snapshots.len(),
+            );
+        }
+    }
+    found
+}
+
+#[tokio::test]
+async fn probe_lists_only_what_is_usable_now() {
+    let mut world = World::new().await;
+    let _satellite = world.start();
+    let (mut connection, _) = world.session().await;
+    let snapshot = proto::SnapshotReplica {
+        volume_id: world.volume.to_string(),
+        snapshot_id: Uuid::from_u128(6).to_string(),
+        pool: "pool".to_owned(),
+        size_bytes: 8192,
+        ..Default::default()
+    };
+    let [data, _] = world.files();
+    let snapshot_file = data.with_file_name(format!("s{}.r0.data", snapshot.snapshot_id));
+    let desired = proto::Desired {
+        revision: 1,
+        pools: vec![world.pool("pool")],
+        replicas: vec![world.replica()],
+        snapshots: vec![snapshot],
+        ..Default::default()
+    };
+    connection.send(FromController::Desired(desired)).await;
+    wait_for_replica(&mut connection, proto::ReplicaState::Ready).await;
+    assert_eq!(probe(&mut connection, Uuid::nil(), 1).await, (0, 0));
+    assert_eq!(probe(&mut connection, world.volume, 300).await, (300, 0));
+    fs::write(&snapshot_file, [1; 8192]).unwrap();
+    assert_eq!(probe(&mut connection, world.volume, 1).await, (1, 1));
+    fs::write(&snapshot_file, [1; 4096]).unwrap();
+    assert_eq!(probe(&mut connection, world.volume, 1).await, (1, 0));
+    fs::write(&data, [1; 4096]).unwrap();
+    assert_eq!(probe(&mut connection, world.volume, 1).await, (0, 0));
+    // Opening a FIFO blocks like a hung disk.
+    fs::remove_file(&snapshot_file).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, &snapshot_file, rustix::fs::Mode::RWXU).unwrap();
+    assert_eq!(probe(&mut connection, world.volume, 300).await, (0, 0));
+}
+
 #[tokio::test]
 async fn lost_replica_is_not_recreated() {
     let mut world = World::new().await;

@@ -310,6 +310,7 @@ fn handle_message(
         from_controller::Kind::RemoveOrphans(_)
         | from_controller::Kind::FindChangedBlocks(_)
         | from_controller::Kind::ChunkRequest(_)
+        | from_controller::Kind::ProbeRequest(_)
         | from_controller::Kind::BackupJobs(_) => {}
     }
     None

@@ -221,6 +221,10 @@ impl Node {
                     status_changed = false;
                     self.storage.serve_chunk(request, responses);
                 }
+                Command::Probe(request, responses) => {
+                    status_changed = false;
+                    self.storage.probe(request, responses);
+                }
                 Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {

@@ -181,6 +181,8 @@ pub enum Command {
     FindChanges(proto::FindChangedBlocks, mpsc::Sender<proto::FromSatellite>),
     /// Write or read a chunk of an import or export, and send the response to this channel.
     Chunk(proto::ChunkRequest, mpsc::Sender<proto::FromSatellite>),
+    /// Probe the replicas of a volume, and send the response to this channel.
+    Probe(proto::ProbeRequest, mpsc::Sender<proto::FromSatellite>),
     /// Run these backup jobs and no others.
     SetBackupJobs(proto::BackupJobs),
     /// Stop acting as the node, because another machine has the same identity.
@@ -539,6 +541,10 @@ impl Session {
             }
             Some(FromController::ChunkRequest(request)) => {
                 self.forward_command(Command::Chunk(request, connection.outgoing.clone()))
+                    .await
+            }
+            Some(FromController::ProbeRequest(request)) => {
+                self.forward_command(Command::Probe(request, connection.outgoing.clone()))
                     .await
             }
             Some(FromController::CheckRequest(request)) => {

@@ -12,6 +12,7 @@ pub mod file;
 pub mod lvm;
 pub mod marker;
 pub mod mounts;
+pub mod opened_files;
 pub mod orphans;
 pub mod probe;
 mod serial_executor;

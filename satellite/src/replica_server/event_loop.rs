@@ -446,7 +446,7 @@ impl Loop<'_> {
             .reactor
             .register_in_pool(files.meta, &pool)
             .map_err(register)?;
-        let mut served = Served::new(spec, core, (data, meta), chunk, pre_sync);
+        let mut served = Served::new(spec, core, (data, meta), files.opened, chunk, pre_sync);
         served.repair = metadata_damage;
         self.slots.insert(key, Slot::Served(Box::new(served)));
         self.last_errors.remove(&key);

@@ -53,6 +53,7 @@ use self::shared::{Shared, lock};
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::peer_tls::Peers;
 use crate::pool::backing::ReplicaStore;
+use crate::pool::opened_files::OpenedFiles;
 
 /// Upper limit for the number of data threads.
 pub const MAX_DATA_THREADS: usize = 64;
@@ -116,6 +117,8 @@ pub struct ReplicaReport {
     pub stored: View,
     /// Other superblock fields, while the replica is being served.
     pub superblock: Option<SuperblockInfo>,
+    /// The identity of the files, while the replica accepts requests.
+    pub files: Option<Arc<OpenedFiles>>,
     /// The snapshots that may be created or are being created. Only the server may modify their files.
     pub snapshots: BTreeSet<SnapshotId>,
     /// Progress of the copy-on-write snapshots among them: copied bytes and total bytes.
@@ -330,6 +333,11 @@ impl Server {
             );
         }
         reports
+    }
+
+    /// One entry of [`Server::report`].
+    pub fn report_of(&self, key: (VolumeId, ReplicaId)) -> Option<ReplicaReport> {
+        lock(&self.shared.thread_of(key.0)?.published).report_of(key)
     }
 
     /// The entries of [`Server::report`] that may have changed since the last call. A closed replica has `None`.

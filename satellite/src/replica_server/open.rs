@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use stor_device::file::{self, DataFile, OpenData, OpenDataError};
 use stor_replication::metadata_format::{FormatError, PAGE, PageId, SLOTS, Superblock, encode_page};
@@ -19,6 +20,7 @@ use crate::failpoint;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files::{pre_sync_path, unfinished};
 use crate::pool::lvm::ThinError;
+use crate::pool::opened_files::{OpenedFile, OpenedFiles};
 use crate::snapshot::create;
 use crate::snapshot::create::RestoreProgress;
 
@@ -95,6 +97,7 @@ impl OpenError {
 pub(super) struct Files {
     pub(super) data: OwnedFd,
     pub(super) meta: OwnedFd,
+    pub(super) opened: Arc<OpenedFiles>,
     /// Block devices only: the discard granularity in bytes.
     pub(super) chunk: Option<u64>,
     /// Whether a complete or partial pre-resync clone exists.
@@ -217,11 +220,16 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
         });
     }
     let repair = metadata_damage::report(spec, metadata.corrupt_pages());
+    let (chunk, data, meta) = (data.discards, File::from(data.fd), File::from(meta.fd));
     Ok(Files {
         repair,
-        data: data.fd,
-        meta: meta.fd,
-        chunk: data.discards,
+        opened: Arc::new(OpenedFiles {
+            data: OpenedFile::new(&spec.data, &data).map_err(at("stat", &spec.data))?,
+            meta: OpenedFile::new(&spec.meta, &meta).map_err(at("stat", &spec.meta))?,
+        }),
+        data: data.into(),
+        meta: meta.into(),
+        chunk,
         pre_sync: pre_resync_clone::exists(&spec.data),
         metadata: Box::new(metadata),
     })

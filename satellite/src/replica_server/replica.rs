@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::sync::Arc;
 
 use stor_attach_token::Seconds;
 use stor_device::{BufPool, Completion, Fd, Outcome, Reactor, Shared, Sync};
@@ -22,6 +23,7 @@ use crate::payload::Data;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::lvm::mapped_chunks::MappedChunks;
 use crate::pool::lvm::thin_volumes::{Part, ThinStore};
+use crate::pool::opened_files::OpenedFiles;
 use crate::snapshot::copy_on_write::CowSnapshots;
 
 /// Maximum number of threads that find extents or digests for one replica. A repair compares four ranges at a
@@ -62,6 +64,7 @@ pub(super) struct Served {
     core: Replica<Data>,
     pub(super) data: Fd,
     meta: Fd,
+    pub(super) files: Arc<OpenedFiles>,
     /// Block devices only: the discard granularity in bytes.
     chunk: Option<u64>,
     /// The connections that are bound to this replica.
@@ -142,6 +145,7 @@ impl Served {
         spec: ReplicaSpec,
         core: Replica<Data>,
         (data, meta): (Fd, Fd),
+        files: Arc<OpenedFiles>,
         chunk: Option<u64>,
         pre_sync: bool,
     ) -> Self {
@@ -150,6 +154,7 @@ impl Served {
             core,
             data,
             meta,
+            files,
             chunk,
             conns: BTreeSet::new(),
             pending: 0,

@@ -81,6 +81,10 @@ fn report(key: Key, slot: &Slot, last_error: Option<&ReplicaState>) -> ReplicaRe
         state,
         stored: superblock.map_or(View::default(), |superblock| superblock.view),
         superblock: superblock_info(slot),
+        files: match slot {
+            Slot::Served(served) => (!served.closing).then(|| Arc::clone(&served.files)),
+            Slot::Opening(_) | Slot::Failed { .. } => None,
+        },
         snapshots: match slot {
             Slot::Served(served) => served.snapshots(),
             Slot::Opening(_) | Slot::Failed { .. } => BTreeSet::new(),

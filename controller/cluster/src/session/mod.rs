@@ -381,7 +381,7 @@ impl<'a> Session<'a> {
                 Err(Status::invalid_argument("unexpected second hello message"))
             }
             // An unknown message from a newer satellite.
-            None => Ok(()),
+            Some(from_satellite::Kind::ProbeResponse(_)) | None => Ok(()),
         }
     }
 }

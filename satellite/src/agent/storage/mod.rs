@@ -10,6 +10,7 @@ mod jobs;
 mod pool_replacement;
 mod pool_state;
 pub mod pool_worker;
+mod replica_probe;
 mod report;
 mod serving;
 mod snapshot_diff;

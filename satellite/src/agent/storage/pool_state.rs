@@ -1,9 +1,11 @@
 //! Per-pool state: the current job, the last result and the check schedule.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -29,6 +31,9 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The job timeout for a thin pool. Creating one takes several LVM commands, each with its own timeout.
 const THIN_JOB_TIMEOUT: Duration = Duration::from_mins(3);
+
+/// Maximum number of threads that probe one pool, and that a hung disk can therefore block.
+const MAX_PROBE_THREADS: usize = 8;
 
 /// The reconciler's state for one pool.
 #[derive(Debug)]
@@ -58,6 +63,7 @@ pub(super) struct Slot {
     pub(super) remove: Vec<String>,
     /// The replicas in the pool that are not in the desired state, or `None` before the first scan.
     pub(super) search: Option<Search>,
+    pub(super) probe_threads: Arc<Semaphore>,
 }
 
 impl Slot {
@@ -77,7 +83,14 @@ impl Slot {
             measured: None,
             remove: Vec::new(),
             search: None,
+            probe_threads: Arc::new(Semaphore::new(MAX_PROBE_THREADS)),
         }
+    }
+
+    /// The last report, unless the pool has failed, hangs or is being removed.
+    pub(super) fn working(&self) -> Option<&PoolReport> {
+        let report = self.last.as_ref()?.as_deref().ok()?;
+        (!report.storage_failed && !self.removing && self.hung_for().is_none()).then_some(report)
     }
 
     fn check_interval(&self) -> Duration {
