@@ -20,11 +20,14 @@ fn no_event_kind_is_removed() -> anyhow::Result<()> {
 
 #[test]
 fn no_problem_type_is_removed() -> anyhow::Result<()> {
-    check("problem-types.txt", &["controller/rest"])?;
+    check(
+        "problem-types.txt",
+        &["controller/rest", "libs/api/src/transfer.rs"],
+    )?;
     check("problem-types-storctl.txt", &["cli"])
 }
 
-/// Label values, and the metrics that only thin pools have.
+/// Label values, and the metrics that the clusters of the fixtures lack, such as those of thin pools.
 #[test]
 fn no_other_metric_name_is_removed() -> anyhow::Result<()> {
     check("metrics-other.txt", &["controller"])

@@ -15,17 +15,20 @@ use super::fixture;
 /// Decoding alone would not be enough: serde ignores an unknown field, so a renamed optional field would be
 /// dropped without an error.
 pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(name: &str) -> anyhow::Result<()> {
-    let file = format!("messages/{name}.jsonl");
-    for (number, line) in (1..).zip(fixture::text(&file)?.lines()) {
-        let decoded: T = serde_json::from_str(line)
-            .with_context(|| format!("{file}:{number} does not decode as {}: {line}", type_name::<T>()))?;
-        let encoded = serde_json::to_value(decoded)?;
-        ensure!(
-            encoded == serde_json::from_str::<Value>(line)?,
-            "{file}:{number} is encoded differently\nreleased: {line}\ncurrent:  {encoded}"
-        );
-    }
-    Ok(())
+    fixture::for_each_release(|release| {
+        let file = format!("messages/{name}.jsonl");
+        for (number, line) in (1..).zip(release.text(&file)?.lines()) {
+            let decoded: T = serde_json::from_str(line).with_context(|| {
+                format!("{file}:{number} does not decode as {}: {line}", type_name::<T>())
+            })?;
+            let encoded = serde_json::to_value(decoded)?;
+            ensure!(
+                encoded == serde_json::from_str::<Value>(line)?,
+                "{file}:{number} is encoded differently\nreleased: {line}\ncurrent:  {encoded}"
+            );
+        }
+        Ok(())
+    })
 }
 
 #[test]
@@ -46,22 +49,24 @@ fn messages_from_an_engine_are_unchanged() -> anyhow::Result<()> {
 /// Each line of `variants.txt` names a file, a JSON pointer, and a variant that must occur there.
 #[test]
 fn every_released_variant_has_a_fixture() -> anyhow::Result<()> {
-    for line in fixture::text("messages/variants.txt")?.lines() {
-        let [name, pointer, variant] = line.split(' ').collect::<Vec<_>>()[..] else {
-            anyhow::bail!("malformed line in variants.txt: {line}");
-        };
-        let samples = fixture::text(&format!("messages/{name}.jsonl"))?;
-        let samples: Vec<Value> = samples
-            .lines()
-            .map(serde_json::from_str)
-            .collect::<Result<_, _>>()?;
-        let found = samples
-            .iter()
-            .filter_map(|sample| sample.pointer(pointer.trim_end_matches('/')))
-            .any(|value| mentions(value, variant));
-        ensure!(found, "{name}.jsonl has no variant {variant} at {pointer}");
-    }
-    Ok(())
+    fixture::for_each_release(|release| {
+        for line in release.text("messages/variants.txt")?.lines() {
+            let [name, pointer, variant] = line.split(' ').collect::<Vec<_>>()[..] else {
+                anyhow::bail!("malformed line in variants.txt: {line}");
+            };
+            let samples = release.text(&format!("messages/{name}.jsonl"))?;
+            let samples: Vec<Value> = samples
+                .lines()
+                .map(serde_json::from_str)
+                .collect::<Result<_, _>>()?;
+            let found = samples
+                .iter()
+                .filter_map(|sample| sample.pointer(pointer.trim_end_matches('/')))
+                .any(|value| mentions(value, variant));
+            ensure!(found, "{name}.jsonl has no variant {variant} at {pointer}");
+        }
+        Ok(())
+    })
 }
 
 /// Whether `variant` is the key of an externally tagged `value`, or a string anywhere in it.

@@ -1,9 +1,11 @@
-//! The cluster that release 0.1.0 wrote, unpacked and run with the current programs.
+//! The cluster that a release wrote, unpacked and run with the current programs.
 //!
 //! It has the controller `c1`, the storage nodes `s1` and `s2`, and the diskless node `k1`. The stored files
 //! need no editing to run elsewhere:
 //!
 //! * The pools are at `/proc/self/cwd/pool`, and each satellite runs in its state directory.
+//! * The remote is at `/proc/self/cwd/remote`. The controller runs beside it, and the storage nodes have a link.
+//! * The schedule matches no volume, so its overdue runs add nothing.
 //! * The stored addresses are on 127.0.1.10, where no test listens. Flags override them.
 //! * Node certificates expire after a year, so the archive has renewed ones for the lifetime of the CA.
 
@@ -18,7 +20,7 @@ use stor_tests::cluster::built;
 use stor_tests::ports::Ports;
 use stor_tests::{http, leftovers, wait};
 
-use super::fixture;
+use super::fixture::Release;
 
 const STORAGE_NODES: [&str; 2] = ["s1", "s2"];
 pub(crate) const DISKLESS_NODE: &str = "k1";
@@ -28,15 +30,20 @@ const NO_MAINTENANCE: [&str; 4] = ["--scrub-days", "0", "--replace-after", "0"];
 /// Owns the directory and the daemons, and removes both when dropped.
 #[derive(Debug)]
 pub(crate) struct OldCluster {
+    pub(crate) release: Release,
     root: PathBuf,
     ports: Ports,
     daemons: Vec<(&'static str, Child)>,
 }
 
 /// Runs `test` on an unpacked copy, in which nothing is started yet. Prints the logs if it fails.
-pub(crate) fn with(test: impl FnOnce(&mut OldCluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) fn with(
+    release: Release,
+    test: impl FnOnce(&mut OldCluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     leftovers::sweep();
     let mut cluster = OldCluster {
+        release,
         ports: Ports::reserve()?,
         root: leftovers::new_root()?,
         daemons: Vec::new(),
@@ -53,7 +60,7 @@ impl OldCluster {
     fn unpack(&self) -> anyhow::Result<()> {
         let status = Command::new("tar")
             .args(["--no-same-owner", "-xzf"])
-            .arg(fixture::path("cluster.tar.gz"))
+            .arg(self.release.path("cluster.tar.gz"))
             .current_dir(&self.root)
             .status()
             .context("running tar")?;
@@ -75,7 +82,9 @@ impl OldCluster {
         fs::remove_dir_all(self.path("c1"))?;
         let mut command = Command::new(built("stor-controller")?);
         command.args(["init", "--run", "--name", "c1"]);
-        command.arg("--restore").arg(fixture::path("catalogue.backup"));
+        command
+            .arg("--restore")
+            .arg(self.release.path("catalogue.backup"));
         command.arg("--authority").arg(ca);
         self.spawn_controller(command)
     }
@@ -88,6 +97,7 @@ impl OldCluster {
             "--peer-listen",
             &self.address(1),
         ]);
+        command.current_dir(&self.root);
         self.spawn("c1", command)?;
         self.retry(&["node", "list"]).map(drop)
     }
@@ -117,7 +127,7 @@ impl OldCluster {
         })
     }
 
-    /// Gives a node the certificate that it would have by now if it had kept running release 0.1.0.
+    /// Gives a node the certificate that it would have by now if it had kept running its release.
     /// The files in `renewed/` are named after their time of issue, in seconds since 1970.
     fn install_current_certificate(&self, node: &str) -> anyhow::Result<()> {
         let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();

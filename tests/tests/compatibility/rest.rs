@@ -4,12 +4,12 @@ use anyhow::Context as _;
 use serde_json::Value;
 use stor_tests::wait;
 
-use super::fixture::{self, Names};
+use super::fixture::{self, Names, Release};
 use super::old_cluster;
 
 #[test]
 fn nothing_is_removed_from_the_rest_api() -> anyhow::Result<()> {
-    old_cluster::with(|cluster| {
+    old_cluster::with(Release::V0_2, |cluster| {
         cluster.start_controller()?;
         let document: Value = serde_json::from_str(&cluster.get("/api/v1/openapi.json")?)?;
         let mut names = Names::new();
@@ -93,23 +93,21 @@ fn string<'a>(object: &'a Value, key: &str) -> &'a str {
 
 #[test]
 fn no_metric_or_label_is_removed() -> anyhow::Result<()> {
-    old_cluster::with(|cluster| {
-        cluster.start_controller()?;
-        cluster.start_nodes()?;
-        // The metrics of a pool appear when its node has reported it.
-        let names = wait::that(wait::LONG, "a metric has the label pool", || {
-            let mut names = Names::new();
-            for path in ["/metrics", "/api/v1/metrics"] {
-                add_metrics(&mut names, path, &cluster.get(path)?)?;
-            }
-            let has_pool = names.iter().any(|name| name.ends_with(" label pool"));
-            Ok(if has_pool {
-                Ok(names)
-            } else {
-                Err(format!("{names:?}"))
+    fixture::for_each_release(|release| {
+        old_cluster::with(release, |cluster| {
+            cluster.start_controller()?;
+            cluster.start_nodes()?;
+            // The metrics of a pool or an engine appear when its node has reported it.
+            wait::that(wait::LONG, "every released metric is served", || {
+                let mut names = Names::new();
+                for path in ["/metrics", "/api/v1/metrics"] {
+                    add_metrics(&mut names, path, &cluster.get(path)?)?;
+                }
+                fixture::record("metrics.txt", &names)?;
+                let result = release.require_lines("interfaces/metrics.txt", &names);
+                Ok(result.map_err(|error| error.to_string()))
             })
-        })?;
-        fixture::check_names("metrics.txt", &names)
+        })
     })
 }
 

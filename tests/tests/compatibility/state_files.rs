@@ -19,27 +19,27 @@ use stor_satellite::pool::marker;
 use stor_satellite::state_dir::StateDir;
 use tempfile::{TempDir, tempdir};
 
-use super::fixture;
+use super::fixture::{self, Release};
 use super::messages::round_trip;
 
 /// Bytes before the protobuf message in a `desired` file.
 const DESIRED_HEADER_LEN: usize = 64;
 
-fn released(name: &str) -> anyhow::Result<Vec<u8>> {
-    fs::read(fixture::path("state").join(name)).with_context(|| format!("reading fixture state/{name}"))
+fn released(release: Release, name: &str) -> anyhow::Result<Vec<u8>> {
+    fs::read(release.path("state").join(name)).with_context(|| format!("reading fixture state/{name}"))
 }
 
 /// A temporary directory with a copy of the released file `name`.
-fn directory_with(name: &str) -> anyhow::Result<TempDir> {
+fn directory_with(release: Release, name: &str) -> anyhow::Result<TempDir> {
     let dir = tempdir()?;
-    fs::write(dir.path().join(name), released(name)?)?;
+    fs::write(dir.path().join(name), released(release, name)?)?;
     Ok(dir)
 }
 
 /// Requires the file `name` in `dir` to equal the released one.
-fn is_unchanged(dir: &Path, name: &str) -> anyhow::Result<()> {
+fn is_unchanged(release: Release, dir: &Path, name: &str) -> anyhow::Result<()> {
     let current = fs::read(dir.join(name)).with_context(|| format!("{name} was not written"))?;
-    let released = released(name)?;
+    let released = released(release, name)?;
     ensure!(
         current == released,
         "{name} is written differently\nreleased: {}\ncurrent:  {}",
@@ -51,115 +51,129 @@ fn is_unchanged(dir: &Path, name: &str) -> anyhow::Result<()> {
 
 #[test]
 fn controller_settings() -> anyhow::Result<()> {
-    let (old, new) = (directory_with("controller.json")?, tempdir()?);
-    Settings::load(old.path())?.complete(new.path())?;
-    is_unchanged(new.path(), "controller.json")?;
+    fixture::for_each_release(|release| {
+        let (old, new) = (directory_with(release, "controller.json")?, tempdir()?);
+        Settings::load(old.path())?.complete(new.path())?;
+        is_unchanged(release, new.path(), "controller.json")
+    })?;
     round_trip::<Settings>("controller-restoring")
 }
 
 #[test]
 fn satellite_identity() -> anyhow::Result<()> {
-    let (old, new) = (directory_with("satellite.json")?, tempdir()?);
-    StateDir::open(old.path(), "s1")?;
-    StateDir::open(new.path(), "s1")?;
-    is_unchanged(new.path(), "satellite.json")
+    fixture::for_each_release(|release| {
+        let (old, new) = (directory_with(release, "satellite.json")?, tempdir()?);
+        StateDir::open(old.path(), "s1")?;
+        StateDir::open(new.path(), "s1")?;
+        is_unchanged(release, new.path(), "satellite.json")
+    })
 }
 
 #[test]
 fn satellite_inventory() -> anyhow::Result<()> {
-    let dir = directory_with("known.json")?;
-    let mut inventory = Inventory::load(&dir.path().join("known.json"))?;
-    let (volume, replica) = inventory
-        .created_replicas()
-        .next()
-        .context("no replica was read")?;
-    // Only a change is written, so make one and undo it.
-    inventory.change([InventoryChange::Deleted(volume, replica)])?;
-    inventory.change([InventoryChange::Created(volume, replica)])?;
-    is_unchanged(dir.path(), "known.json")?;
+    fixture::for_each_release(|release| {
+        let dir = directory_with(release, "known.json")?;
+        let mut inventory = Inventory::load(&dir.path().join("known.json"))?;
+        let (volume, replica) = inventory
+            .created_replicas()
+            .next()
+            .context("no replica was read")?;
+        // Only a change is written, so make one and undo it.
+        inventory.change([InventoryChange::Deleted(volume, replica)])?;
+        inventory.change([InventoryChange::Created(volume, replica)])?;
+        is_unchanged(release, dir.path(), "known.json")
+    })?;
     // The fields that only thin pools use.
     round_trip::<PoolRecord>("known-pool")
 }
 
 #[test]
 fn satellite_timeline() -> anyhow::Result<()> {
-    let (old, new) = (directory_with("history.json")?, tempdir()?);
-    let record: Value = serde_json::from_slice(&released("history.json")?)?;
-    let id = record
-        .get("history")
-        .and_then(Value::as_str)
-        .context("no history")?;
-    let generation = record
-        .get("generation")
-        .and_then(Value::as_u64)
-        .context("no generation")?;
+    fixture::for_each_release(|release| {
+        let (old, new) = (directory_with(release, "history.json")?, tempdir()?);
+        let record: Value = serde_json::from_slice(&released(release, "history.json")?)?;
+        let id = record
+            .get("history")
+            .and_then(Value::as_str)
+            .context("no history")?;
+        let generation = record
+            .get("generation")
+            .and_then(Value::as_u64)
+            .context("no generation")?;
 
-    let mut loaded = TimelinePin::load(&old.path().join("history.json"))?;
-    ensure!(
-        loaded.admit("another", generation).is_err(),
-        "the stored timeline was not read"
-    );
-    loaded.admit(id, generation)?;
+        let mut loaded = TimelinePin::load(&old.path().join("history.json"))?;
+        ensure!(
+            loaded.admit("another", generation).is_err(),
+            "the stored timeline was not read"
+        );
+        loaded.admit(id, generation)?;
 
-    TimelinePin::load(&new.path().join("history.json"))?.admit(id, generation)?;
-    is_unchanged(new.path(), "history.json")
+        TimelinePin::load(&new.path().join("history.json"))?.admit(id, generation)?;
+        is_unchanged(release, new.path(), "history.json")
+    })
 }
 
 #[test]
 fn satellite_controller_list() -> anyhow::Result<()> {
-    let (old, new) = (directory_with("controllers.json")?, tempdir()?);
-    let address = Dialer::new(Vec::new(), old.path().join("controllers.json"))
-        .choose()
-        .address;
-    let mut empty = Dialer::new(Vec::new(), new.path().join("controllers.json"));
-    empty
-        .session_started(vec![address])
-        .context("no address was read")?
-        .write();
-    is_unchanged(new.path(), "controllers.json")
+    fixture::for_each_release(|release| {
+        let (old, new) = (directory_with(release, "controllers.json")?, tempdir()?);
+        let address = Dialer::new(Vec::new(), old.path().join("controllers.json"))
+            .choose()
+            .address;
+        let mut empty = Dialer::new(Vec::new(), new.path().join("controllers.json"));
+        empty
+            .session_started(vec![address])
+            .context("no address was read")?
+            .write();
+        is_unchanged(release, new.path(), "controllers.json")
+    })
 }
 
 #[test]
 fn satellite_desired_state() -> anyhow::Result<()> {
-    for name in ["desired-storage", "desired-diskless"] {
-        let (old, new) = (directory_with(name)?, tempdir()?);
-        let loaded = Store::load(&old.path().join(name))?;
-        ensure!(loaded.desired().is_some(), "{name} was rejected as damaged");
+    fixture::for_each_release(|release| {
+        for name in ["desired-storage", "desired-diskless"] {
+            let (old, new) = (directory_with(release, name)?, tempdir()?);
+            let loaded = Store::load(&old.path().join(name))?;
+            ensure!(loaded.desired().is_some(), "{name} was rejected as damaged");
 
-        let bytes = released(name)?;
-        let message = bytes.get(DESIRED_HEADER_LEN..).context("the file is truncated")?;
-        let message = stor_proto::satellite::Desired::decode(message)?;
-        Store::load(&new.path().join(name))?.accept(message, |_| Ok::<(), StoreError>(()))?;
-        is_unchanged(new.path(), name)?;
-    }
-    Ok(())
+            let bytes = released(release, name)?;
+            let message = bytes.get(DESIRED_HEADER_LEN..).context("the file is truncated")?;
+            let message = stor_proto::satellite::Desired::decode(message)?;
+            Store::load(&new.path().join(name))?.accept(message, |_| Ok::<(), StoreError>(()))?;
+            is_unchanged(release, new.path(), name)?;
+        }
+        Ok(())
+    })
 }
 
 /// A restarted satellite reads these about the engines that kept running.
 #[test]
 fn satellite_engine_files() -> anyhow::Result<()> {
-    let dir = tempdir()?;
-    let state = StateDir::open(dir.path(), "k1")?;
-    let (paths, volume) = (state.paths(), VolumeId::default());
-    let engine = paths.engine(volume);
-    fs::create_dir(&engine)?;
-    for entry in fs::read_dir(fixture::path("state/engine"))? {
-        let entry = entry?;
-        fs::copy(entry.path(), engine.join(entry.file_name()))?;
-    }
-    ensure!(process::used_epoch(paths, volume) == Epoch(7));
-    ensure!(process::is_fenced(paths, volume));
-    ensure!(paths.device_label(volume) == format!("{volume}:k1:{}", paths.root().display()));
-    let attachment = process::secondary_record(paths, volume).context("the attachment was not read")?;
-    ensure!(
-        attachment.attachment == 3 && attachment.session > 0,
-        "{attachment:?}"
-    );
+    fixture::for_each_release(|release| {
+        let dir = tempdir()?;
+        let state = StateDir::open(dir.path(), "k1")?;
+        let (paths, volume) = (state.paths(), VolumeId::default());
+        let engine = paths.engine(volume);
+        fs::create_dir(&engine)?;
+        for entry in fs::read_dir(release.path("state/engine"))? {
+            let entry = entry?;
+            fs::copy(entry.path(), engine.join(entry.file_name()))?;
+        }
+        ensure!(process::used_epoch(paths, volume) == Epoch(7));
+        ensure!(process::is_fenced(paths, volume));
+        ensure!(paths.device_label(volume) == format!("{volume}:k1:{}", paths.root().display()));
+        let attachment = process::secondary_record(paths, volume).context("the attachment was not read")?;
+        ensure!(
+            attachment.attachment == 3 && attachment.session > 0,
+            "{attachment:?}"
+        );
 
-    fs::remove_file(engine.join("epoch"))?;
-    process::record_epoch(paths, volume, Epoch(7))?;
-    ensure!(fs::read(engine.join("epoch"))? == released("engine/epoch")?);
-    Ok(())
+        fs::remove_file(engine.join("epoch"))?;
+        process::record_epoch(paths, volume, Epoch(7))?;
+        ensure!(fs::read(engine.join("epoch"))? == released(release, "engine/epoch")?);
+        Ok(())
+    })
 }
 
 #[test]
@@ -169,24 +183,28 @@ fn fuse_session() -> anyhow::Result<()> {
 
 #[test]
 fn pool_marker() -> anyhow::Result<()> {
-    let (old, new) = (directory_with("stor-pool.json")?, tempdir()?);
-    let marker = marker::read(old.path())?.context("the marker was not found")?;
-    marker::write(new.path(), &marker)?;
-    is_unchanged(new.path(), "stor-pool.json")
+    fixture::for_each_release(|release| {
+        let (old, new) = (directory_with(release, "stor-pool.json")?, tempdir()?);
+        let marker = marker::read(old.path())?.context("the marker was not found")?;
+        marker::write(new.path(), &marker)?;
+        is_unchanged(release, new.path(), "stor-pool.json")
+    })
 }
 
 #[test]
 fn catalogue_backup() -> anyhow::Result<()> {
-    let dir = tempdir()?;
-    let (file, database) = (fixture::path("catalogue.backup"), dir.path().join("catalogue.db"));
-    let description = backup::extract(&file, &database)?;
-    let mut current = backup::head(&description, &database)?;
-    current.extend(fs::read(&database)?);
-    ensure!(
-        current == fs::read(&file)?,
-        "the backup of {description:?} is written differently"
-    );
-    Ok(())
+    fixture::for_each_release(|release| {
+        let dir = tempdir()?;
+        let (file, database) = (release.path("catalogue.backup"), dir.path().join("catalogue.db"));
+        let description = backup::extract(&file, &database)?;
+        let mut current = backup::head(&description, &database)?;
+        current.extend(fs::read(&database)?);
+        ensure!(
+            current == fs::read(&file)?,
+            "the backup of {description:?} is written differently"
+        );
+        Ok(())
+    })
 }
 
 /// sqlx stores the checksum of each applied migration, and a controller does not start if one differs.

@@ -1,14 +1,14 @@
-//! Upgrades from release 0.1.0: the current programs take over its directories, or restore its backup.
+//! Upgrades from a release: the current programs take over its directories, or restore its backup.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 use stor_tests::nbd::Nbd;
-use stor_tests::wait;
 
-use super::fixture;
+use super::fixture::{self, Release, includes};
 use super::old_cluster::{self, DISKLESS_NODE, OldCluster};
 
 /// The exit status of `storctl` for a rejected token or an insufficient role.
@@ -17,24 +17,30 @@ const BLOCK_SIZE: usize = 64 << 10;
 
 #[test]
 fn an_old_cluster_keeps_its_objects_tokens_and_data() -> anyhow::Result<()> {
-    old_cluster::with(|cluster| {
-        cluster.start_controller()?;
-        cluster.start_nodes()?;
-        check_everything(cluster)
+    fixture::for_each_release(|release| {
+        old_cluster::with(release, |cluster| {
+            cluster.start_controller()?;
+            cluster.start_nodes()?;
+            check_everything(cluster)
+        })
     })
 }
 
 #[test]
 fn an_old_backup_is_restored_and_finds_the_old_nodes() -> anyhow::Result<()> {
-    old_cluster::with(|cluster| {
-        cluster.restore_controller()?;
-        cluster.start_nodes()?;
-        check_everything(cluster)
+    fixture::for_each_release(|release| {
+        old_cluster::with(release, |cluster| {
+            cluster.restore_controller()?;
+            cluster.start_nodes()?;
+            check_everything(cluster)
+        })
     })
 }
 
 fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
-    check_objects(cluster)?;
+    fixture::check_objects(&cluster.release.text("objects.json")?, |noun| {
+        cluster.retry(&[noun, "list"])
+    })?;
     check_tokens(cluster)?;
     // `clone` was attached when the old cluster stopped. The others were not.
     for volume in ["clone", "acme-data", "db"] {
@@ -50,41 +56,48 @@ fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
             snapshot,
         )?;
     }
+    if cluster.release >= Release::V0_2 {
+        check_linstor_objects(cluster)?;
+        check_encrypted_volume(cluster)?;
+        check_backups(cluster)?;
+    }
     cluster.retry(&["controller", "fsck"]).map(drop)
 }
 
-/// Compares each `storctl NOUN list` with the output of the release, without the fields that vary.
-fn check_objects(cluster: &OldCluster) -> anyhow::Result<()> {
-    let released: serde_json::Map<String, Value> = serde_json::from_str(&fixture::text("objects.json")?)?;
-    for (noun, objects) in &released {
-        wait::that(
-            wait::LONG,
-            &format!("the {noun} list matches objects.json"),
-            || {
-                let current = cluster.retry(&[noun, "list"])?;
-                Ok(if includes(&current, objects) {
-                    Ok(())
-                } else {
-                    Err(current.to_string())
-                })
-            },
-        )?;
+fn check_linstor_objects(cluster: &OldCluster) -> anyhow::Result<()> {
+    fixture::check_objects(&cluster.release.text("linstor.json")?, |path| {
+        Ok(serde_json::from_str(&cluster.get(path)?)?)
+    })?;
+    check_volume(cluster, "vm.100", "vm.100")
+}
+
+fn check_encrypted_volume(cluster: &OldCluster) -> anyhow::Result<()> {
+    // All copies of the cluster keep this volume's data key at the same path in `/run`, so the tests take turns.
+    let lock = fs::File::open(cluster.release.path("cluster.tar.gz"))?;
+    flock(&lock, FlockOperation::LockExclusive)?;
+    check_volume(cluster, "secret", "secret")
+}
+
+/// Restores the old backups with the stored passphrase, and a new backup that follows them.
+fn check_backups(cluster: &OldCluster) -> anyhow::Result<()> {
+    cluster.retry(&["backup", "create", "secret@later"])?;
+    for (backup, image) in [
+        ("db@first", "db@first"),
+        ("db@second", "db@second"),
+        ("secret@first", "secret@first"),
+        ("secret@later", "secret"),
+    ] {
+        let volume = backup.replace('@', "-");
+        cluster.retry(&["backup", "restore", backup, "--as", &volume])?;
+        check_volume(cluster, &volume, image)?;
     }
     Ok(())
 }
 
-/// Whether `current` equals `released`, apart from additional fields in objects.
-fn includes(current: &Value, released: &Value) -> bool {
-    match (current, released) {
-        (Value::Object(current), Value::Object(released)) => released
-            .iter()
-            .all(|(key, old)| current.get(key).is_some_and(|new| includes(new, old))),
-        (Value::Array(current), Value::Array(released)) => {
-            current.len() == released.len()
-                && current.iter().zip(released).all(|(new, old)| includes(new, old))
-        }
-        _ => current == released,
-    }
+/// Compares a volume with an expected image. Detaching it removes its key, if any, from `/run`.
+fn check_volume(cluster: &OldCluster, volume: &str, image: &str) -> anyhow::Result<()> {
+    check_data(&mut attach(cluster, volume)?, &expected(cluster, image)?, volume)?;
+    cluster.retry(&["volume", "detach", volume]).map(drop)
 }
 
 /// Each old token has its old role, and a deleted one stays invalid.

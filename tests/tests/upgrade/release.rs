@@ -1,16 +1,40 @@
-//! The documented upgrade of a cluster that runs the real programs of release 0.1.0.
+//! The documented upgrade of a cluster that runs the real programs of a release.
 
 use std::env::var_os;
+use std::fs;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use stor_catalogue::feature_version;
+use stor_proto::Features;
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::{skip, wait};
 
 use super::{Load, device_name, storctl, wait_outdated};
 
-/// Environment variable that names the directory with the programs of the release.
-const RELEASE_VAR: &str = "STOR_TESTS_RELEASE";
+/// Environment variable that names the directory with the programs, in a subdirectory for each version.
+const RELEASES_VAR: &str = "STOR_TESTS_RELEASES";
+
+/// What the programs of a release announce about themselves.
+struct Release {
+    version: &'static str,
+    feature_version: u32,
+    satellite_features: u64,
+}
+
+impl Release {
+    /// The notices about its controllers and its satellites. This build has the version number of the last
+    /// release until the next one, so there may be none.
+    fn skew(&self) -> (Option<&'static str>, Option<&'static str>) {
+        let is_older = self.version != env!("CARGO_PKG_VERSION");
+        (
+            (is_older || self.feature_version != feature_version::NEWEST)
+                .then_some("CONTROLLER_VERSION_SKEW"),
+            (is_older || self.satellite_features != Features::SUPPORTED.bits())
+                .then_some("SATELLITE_VERSION_SKEW"),
+        )
+    }
+}
 
 /// Waits until the codes of the notices about version skew are exactly these.
 fn wait_skew(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
@@ -29,17 +53,43 @@ fn wait_skew(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn cluster_of_the_release_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
-    let cache = || PathBuf::from(var_os("HOME").unwrap_or_default()).join(".cache/stor/releases/0.1.0");
-    let programs = var_os(RELEASE_VAR).map_or_else(cache, PathBuf::from);
+fn cluster_of_0_1_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
+    upgrade(&Release {
+        version: "0.1.0",
+        feature_version: feature_version::PERSISTENT_MISMATCHES,
+        satellite_features: 0,
+    })
+}
+
+#[test]
+fn cluster_of_0_2_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
+    upgrade(&Release {
+        version: "0.2.0",
+        feature_version: feature_version::ANNOTATIONS,
+        satellite_features: 0x3_ff01,
+    })
+}
+
+fn upgrade(release: &Release) -> anyhow::Result<()> {
+    let version = release.version;
+    let (controller_skew, satellite_skew) = release.skew();
+    let can_upgrade_engines = release.satellite_features & Features::ENGINE_CHANGES.bits() != 0;
+    let cache = || PathBuf::from(var_os("HOME").unwrap_or_default()).join(".cache/stor/releases");
+    let programs = var_os(RELEASES_VAR)
+        .map_or_else(cache, PathBuf::from)
+        .join(version);
     if !programs.join("stor-satellite").exists() {
         let missing = format!(
-            "the programs of release 0.1.0 in {} (run tests/build-release)",
+            "the programs of release {version} in {} (run tests/build-release)",
             programs.display()
         );
         skip::skipped("the upgrade of a running cluster", missing);
         return Ok(());
     }
+    // Until the satellite changes after a release, it may be the same file, and no engine would be outdated.
+    let is_same_build =
+        fs::read(programs.join("stor-satellite"))? == fs::read(cluster::built("stor-satellite")?)?;
+    let build_id = is_same_build.then_some(("STOR_TEST_BUILD_ID", "new"));
     cluster::with_programs(&programs, |cluster| {
         let name = device_name();
         let Some(load) = Load::start(cluster, &name)? else {
@@ -49,7 +99,7 @@ fn cluster_of_the_release_is_upgraded_without_a_failed_request() -> anyhow::Resu
         let restart = |daemon: &str| {
             cluster.terminate(daemon)?;
             load.writer.wait_for(100)?;
-            cluster.start_again(&[daemon])?;
+            cluster.start_one(daemon, build_id.as_slice())?;
             if CONTROLLERS.contains(&daemon) {
                 let client = cluster.client_of(daemon)?;
                 wait::until(wait::LONG, &format!("{daemon} responds"), || {
@@ -63,15 +113,22 @@ fn cluster_of_the_release_is_upgraded_without_a_failed_request() -> anyhow::Resu
 
         restart("c1")?;
         storctl(cluster, "controller transfer-leader c1", 0)?;
-        wait_skew(cluster, &["CONTROLLER_VERSION_SKEW", "SATELLITE_VERSION_SKEW"])?;
+        wait_skew(
+            cluster,
+            &[controller_skew.as_slice(), satellite_skew.as_slice()].concat(),
+        )?;
         cluster.wait_healthy()?;
         storctl(cluster, "status", 0)?;
-        ensure!(storctl(cluster, "engine upgrade", 4)?.contains("until every controller is upgraded"));
+        if !can_upgrade_engines {
+            ensure!(storctl(cluster, "engine upgrade", 4)?.contains("until every controller is upgraded"));
+        }
         CONTROLLERS.into_iter().skip(1).try_for_each(restart)?;
-        wait_skew(cluster, &["SATELLITE_VERSION_SKEW"])?;
+        wait_skew(cluster, satellite_skew.as_slice())?;
 
         STORAGE.into_iter().try_for_each(restart)?;
-        ensure!(storctl(cluster, "engine upgrade", 0)?.contains("the satellite of node k1 is too old"));
+        if !can_upgrade_engines {
+            ensure!(storctl(cluster, "engine upgrade", 0)?.contains("the satellite of node k1 is too old"));
+        }
         restart(CLIENT)?;
         wait_skew(cluster, &["ENGINES_OUTDATED"])?;
         ensure!(

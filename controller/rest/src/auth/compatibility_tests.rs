@@ -1,12 +1,17 @@
-//! The JSON that release 0.1.0 sends to the leader in `x-stor-caller`. See `docs/dev/compatibility.md`.
+//! The JSON that each release sends to the leader in `x-stor-caller`. See `docs/dev/compatibility.md`.
 
 use serde_json::Value;
 
 use super::authenticate::Caller;
 
+const RELEASED: [&str; 2] = [
+    include_str!("../../../../tests/fixtures/0.1.0/messages/caller.jsonl"),
+    include_str!("../../../../tests/fixtures/0.2.0/messages/caller.jsonl"),
+];
+
 #[test]
 fn the_caller_of_a_forwarded_request_is_encoded_as_released() {
-    for line in include_str!("../../../../tests/fixtures/0.1.0/messages/caller.jsonl").lines() {
+    for line in RELEASED.into_iter().flat_map(str::lines) {
         let decoded: Caller = serde_json::from_str(line).unwrap();
         let released: Value = serde_json::from_str(line).unwrap();
         assert_eq!(serde_json::to_value(decoded).unwrap(), released);

@@ -1,0 +1,462 @@
+//! The public items of release 0.2.0, used as strictly as another program may use them.
+//!
+//! The compiler is the check. If this file does not compile, a change breaks such programs: change the crate,
+//! not the lists. New data needs a new type, or one that is `#[non_exhaustive]`. The types of fields and
+//! parameters, and trait implementations, are not checked. See `docs/dev/compatibility.md`.
+
+#![expect(unused_imports, unused_variables, reason = "naming an item is the check")]
+
+/// Destructures each struct. Without `..`, an added field is an error, like a removed one.
+macro_rules! structs {
+    ($($name:ident $(<$argument:tt>)? { $($fields:tt)* })*) => {$(
+        const _: fn(&api::$name $(<$argument>)?) = |api::$name { $($fields)* }| ();
+    )*};
+}
+
+/// Matches each enum. Only one that was released as non-exhaustive ends with `; _`.
+macro_rules! enums {
+    ($($name:ident $(<$argument:tt>)? {
+        $($variant:ident $(($($values:tt)*))? $({ $($fields:tt)* })?),* $(; $other:pat)?
+    })*) => {$(
+        const _: fn(&api::$name $(<$argument>)?) = |value| match value {
+            $(api::$name::$variant $(($($values)*))? $({ $($fields)* })? => (),)*
+            $($other => (),)?
+        };
+    )*};
+}
+
+/// Names the methods and associated constants of each type.
+macro_rules! members {
+    ($($name:ident { $($member:ident),* })*) => {$(
+        const _: fn() = || { $(let member = api::$name::$member;)* };
+    )*};
+}
+
+mod root {
+    use stor_api::{LOCAL_SOCKET, name};
+}
+
+mod backup {
+    use stor_api::backup::{self as api, HEAD, VERSION, check, extract, head};
+
+    structs! {
+        Description {
+            cluster_id, history, generation, applied, at, version, controller, complete, controllers
+        }
+    }
+
+    enums! {
+        BackupError {
+            File { doing, path, source }, Foreign { path }, Newer { path, found }, Damaged { path, what }
+        }
+    }
+}
+
+#[cfg(feature = "client")]
+mod client {
+    use stor_api::client::{self as api, Client, EventStream, LOCAL_SOCKET, default_url};
+
+    structs! {
+        BackupRef<'_> { remote, volume, name, tenant, .. }
+        Filter { node, volume, tenant }
+        Options { urls, token_file, ca_file, timeout }
+        Tried { url, outcome, .. }
+    }
+
+    enums! {
+        DownloadError { Call(_), Lost { url, why }, Write(_) }
+        Error {
+            NotFound { problem, retried }, Conflict(_), Invalid(_), Unauthorized(_), Failed(_),
+            Unreachable { tried }, TimedOut { path, after, tried }, Answer { path, source }, Endless { path }
+        }
+        SetupError {
+            NoUrl, Url { url, why }, Plain { url }, Tls { source }, NoCertificate { path },
+            CaFile { path, source }, TokenFile { path, source }, Token { path, source }, Http { source }
+        }
+        Wish<'_> {
+            CreateJoinToken(_), SucceedAuthority, DropFormerAuthority { force }, RenewToken, CreateTenant(_),
+            ChangeTenant { name, change }, DeleteTenant { name }, TenantJoinToken { name }, CreateToken(_),
+            DeleteToken { name }, CreateNode(_), ChangeNode { name, change }, DeleteNode { name, force },
+            CreatePool(_), ChangePool { name, node, change }, DeletePool { name, node, force },
+            ReplacePool { name, node, storage, force }, RemoveOrphans { name, node, removal }, CreateClass(_),
+            DeleteClass { name }, CreateVolume(_), DeleteVolume { name, force }, RetireVolume { name },
+            CreateSnapshots(_), DeleteSnapshot { volume, name }, Restore { volume, name, spec },
+            Clone { volume, spec }, RollBack { volume, name }, UndoRollBack { volume, name },
+            AdoptVolume { name, adoption }, ChangeVolume { name, change }, CancelResize { name },
+            Scrub { volume, spec }, CancelScrub { volume }, AcknowledgeScrub { volume },
+            CreateReplica { volume, spec }, DeleteReplica { volume, replica, force }, Rebalance(_),
+            CancelRebalance, DrainNode { name }, UndrainNode { name }, LoseNode { name },
+            Attach { volume, spec }, Detach { volume, node, force }, RemoveController { name },
+            TransferLeader { name }
+        }
+    }
+
+    members! {
+        BackupRef { new }
+        Client {
+            acknowledge_scrub, adopt_volume, adopt_volume_with, attach, audit, authority, backup_job,
+            backup_jobs, backups, backups_page, cancel_backup_job, cancel_rebalance, cancel_resize,
+            cancel_scrub, catalogue, change_class, change_node, change_pool, change_remote, change_tenant,
+            change_volume, check_node, class, class_details, classes, classes_with_details, clone_volume,
+            console_link, controller_metrics, controllers, create_backup, create_class, create_class_with,
+            create_join_token, create_node, create_pool, create_remote, create_replica, create_schedule,
+            create_snapshots, create_tenant, create_token, create_token_with, create_volume,
+            create_volume_with, delete_backup, delete_class, delete_node, delete_pool, delete_remote,
+            delete_replica, delete_schedule, delete_snapshot, delete_tenant, delete_token, delete_volume,
+            describe_backup, detach, differences, disks, drain_node, drop_former_authority, end_transfer,
+            engine_rollout, engines, events, finish_import, follow_events, io, lose_node, mounts, new, node,
+            node_with_details, nodes, nodes_with_details, orphans, per_url, plan, plan_adoption, plan_backup,
+            plan_backup_deletion, plan_backup_job_cancellation, plan_backup_restore, plan_backup_verification,
+            plan_class, plan_class_change, plan_cordoned, plan_engine_rollback, plan_engine_upgrade,
+            plan_export, plan_import, plan_node_update, plan_rekey, plan_remote, plan_remote_change,
+            plan_remote_deletion, plan_replica_count, plan_schedule, plan_schedule_deletion, plan_token,
+            plan_volume, pool, pools, read_chunk, rebalance, rekey_volume, remote, remotes, remove_controller,
+            remove_orphans, renew_token, renew_transfer, replace_pool, replicas, restore, restore_backup,
+            retire_volume, roll_back, roll_back_engines, schedule, schedules, scrub, set_cordoned,
+            set_replica_count, snapshot, snapshot_blocks, snapshots, start_export, start_import,
+            start_rebalance, status, succeed_authority, tenant, tenant_join_token, tenants, tokens,
+            tokens_with_details, tombstones, transfer_leader, undo_roll_back, undrain_node, update_node,
+            upgrade_engines, urls, verify_backup, volume, volume_details, volume_metrics, volumes,
+            volumes_with_details, with_timeout, with_token, write_chunk
+        }
+        Error { problem }
+        EventStream { next }
+        Tried { is_certificate_error, is_no_quorum }
+    }
+
+    const _: fn(&Client, &mut Vec<u8>) = |client, out| drop(client.backup(true, out));
+}
+
+mod maintenance {
+    use stor_api::maintenance as api;
+
+    structs! {
+        PoolReplacement { dir, lvm_thin, devices, adopt, wipe, shown }
+        Rebalance { running, moving, planned }
+        RebalanceSpec { max_moves }
+        ReplicaMove { volume, from_node, from_pool, to_node, to_pool, bytes }
+    }
+}
+
+mod name {
+    use stor_api::name::{
+        self as api, MAX_NAME, MAX_PROPERTIES, MAX_PROPERTY_KEY, MAX_PROPERTY_VALUE, MAX_TAG, MAX_TAGS,
+        NAME_FORM, RESERVED, check, check_properties, check_property_key, check_tags, of_clone, of_machine,
+    };
+
+    enums! {
+        Kind { Node, Pool, Class, Volume, Snapshot, Controller, Token, Tenant }
+        NameError {
+            Empty { kind }, TooLong { kind, length }, Character { kind, name, found }, Part { kind, name },
+            Reserved { kind, name }, Tag { tag }, TagTwice { tag }, TooManyTags { count },
+            PropertyKey { key }, PropertyValue { key }, TooManyProperties { count }
+        }
+    }
+}
+
+mod name_address {
+    use stor_api::name::address::{self as api, check_host, check_host_and_port};
+
+    enums! {
+        AddressError { Malformed(_), HasPort(_), NoPort(_), NotUnicast(_) }
+    }
+}
+
+mod name_linstor {
+    use stor_api::name::linstor::{
+        DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of, to_stor,
+    };
+}
+
+mod objects {
+    use stor_api::objects::{
+        self as api, CATALOGUE_VOLUME, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE,
+        DEFAULT_SILENCE_TIMEOUT_MS, SCHEDULE_PROPERTY,
+    };
+
+    structs! {
+        AccessKey { access_key_id, secret_access_key, session_token, .. }
+        AdoptionRequest { id, force, tenant, sector_size, wrapped_key, .. }
+        Annotation { kind, name, value, keep, tenant, created, revision, .. }
+        Attachment {
+            volume, node, transport, read_only, shared, role, device, nbd_uri, epoch, state, reason, counters
+        }
+        AttachmentSpec { node, transport, read_only, force, shared, formats, most_volumes }
+        Audited { seq, time, who, origin, request, change, outcome }
+        Authority { fingerprint, former, behind, tokens, tenants }
+        AuthorityBehind { object, reason }
+        Backup {
+            remote, volume, name, tenant, volume_id, snapshot_id, cluster_id, size_bytes, data_bytes,
+            read_bytes, uploaded_bytes, sector_size, wrapped_key, class, replicas, properties, schedule,
+            created, finished, error, ..
+        }
+        BackupJob {
+            id, kind, state, remote, volume, name, target, tenant, schedule, nodes, done_bytes, total_bytes,
+            read_bytes, uploaded_bytes, reason, created, finished, ..
+        }
+        BackupSpec { volume, name, .. }
+        CatalogueInfo { cluster_id, history, generation, restored, applied }
+        Check { code, severity, message, objects, remedy }
+        Class { spec, volumes, revision }
+        ClassChange {
+            replicas, pool, tags, transport, spread, together, scrub_days, sector_size, silence_timeout_ms,
+            request_timeout_ms, ..
+        }
+        ClassDetails { spec, volumes, revision, .. }
+        ClassRequest {
+            name, replicas, pool, tags, transport, spread, together, scrub_days, sector_size,
+            silence_timeout_ms, request_timeout_ms, ..
+        }
+        ClassSpec { name, replicas, pool, tags, transport, spread, together, scrub_days }
+        Controller { name, id, api_address, peer_address, role, online, lag }
+        Counters {
+            reads, read_bytes, writes, written_bytes, flushes, resynced_bytes, repaired_bytes, snapshots,
+            held_last_us, held_longest_us, held_p99_us
+        }
+        Deletion { name, id, left_behind }
+        Disk { node, path, size_bytes, model, serial, rotational, in_use, wipeable, version }
+        Engine { volume, node, version, build, outdated, can_roll_back, reason, .. }
+        EngineIssue { volume, node, reason, .. }
+        EngineRollbackSpec { volumes, node, .. }
+        EngineRollout {
+            id, state, reason, total, done, left_out_count, left_out, failed_count, failed, soak_seconds,
+            started, ended, ..
+        }
+        EngineUpgradeSpec { volumes, node, canaries, soak_seconds, batch, .. }
+        Event { seq, time, severity, kind, object, message }
+        Identity { name, role, tenant, operations, .. }
+        IoRates {
+            read_iops, write_iops, read_bytes_per_second, write_bytes_per_second, read_latency_seconds,
+            write_latency_seconds, errors_per_second, ..
+        }
+        IoReport { total, history, volumes, nodes, .. }
+        IoSample { time, rates, .. }
+        JoinToken { role, name, token, expires_at }
+        JoinTokenSpec { role, name }
+        Limits { iops, bytes_per_second }
+        Mount { node, path, filesystem, capacity_bytes, free_bytes }
+        NamedIo { name, rates, .. }
+        NewToken { name, role, token, expires_at }
+        Node {
+            name, address, kind, state, leaving, properties, tenant, data_address, version, transports,
+            last_seen, revision
+        }
+        NodeChange { properties }
+        NodeCheck { node, result, findings, .. }
+        NodeDetails {
+            name, address, kind, state, leaving, cordoned, properties, tenant, data_address, version,
+            transports, last_seen, revision, ..
+        }
+        NodeFinding { check, subject, result, message, remedy, .. }
+        NodeSpec { name, address, kind, properties, tenant }
+        NodeUpdate { properties, address, .. }
+        Orphan { node, pool, name, what, bytes, refusals, error }
+        OrphanRemoval { names }
+        Page<()> { items, next }
+        PlacementVerdict { node, pool, chosen, reason }
+        Plan { steps, placement }
+        Pool {
+            name, node, node_properties, kind, dir, devices, tags, state, error, filesystem, capacity_bytes,
+            free_bytes, metadata_capacity_bytes, metadata_used_bytes, promised_bytes, overprovision,
+            room_bytes, snapshots, replicas, checked, revision
+        }
+        PoolChange { tags, overprovision }
+        PoolSpec { name, node, dir, lvm_thin, devices, adopt, wipe, shown, tags, overprovision }
+        Rekey { old_wrapped_key, new_wrapped_key, .. }
+        Remote {
+            name, url, endpoint, region, instance_credentials, encrypted, max_bytes_per_second, tenants,
+            created, revision, ..
+        }
+        RemoteChange { credentials, max_bytes_per_second, grant, revoke, .. }
+        RemoteSpec {
+            name, url, endpoint, region, credentials, instance_credentials, ca_certificates, passphrase,
+            max_bytes_per_second, tenants, ..
+        }
+        Replica {
+            volume, id, node, pool, state, in_sync, reason, allocated_bytes, resync_percent,
+            resync_left_bytes, leaving, replaces
+        }
+        ReplicaCountChange { replicas, min_in_sync, .. }
+        ReplicaSpec { node, pool, replaces }
+        RestoreRequest {
+            name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync, nodes, ..
+        }
+        RestoreSpec { name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync }
+        Schedule {
+            name, cron, target, remote, keep, keep_daily, keep_weekly, keep_monthly, state, last_run,
+            next_run, missed, volumes, snapshots, failed_volumes, failures, created, revision, ..
+        }
+        ScheduleFailure { volume, run, reason, .. }
+        ScheduleSpec {
+            name, cron, volume, class, selector, catalogue, remote, keep, keep_daily, keep_weekly,
+            keep_monthly, ..
+        }
+        ScheduleTarget { volume, class, selector, catalogue, .. }
+        Scrub {
+            run, state, reason, scheduled, check_only, prefer, percent, compared_bytes, bytes_per_second,
+            found, chosen, mended, remaining, begun, ended, last_complete, unacknowledged
+        }
+        ScrubSpec { check_only, prefer, bytes_per_second }
+        Secret { 0: value }
+        Snapshot {
+            volume, name, id, size_bytes, state, reason, created, group, copies, wanted_copies, revision
+        }
+        SnapshotBlocks { size_bytes, parts, next }
+        SnapshotCopy { replica, node, pool, state, reason, allocated_bytes, own_bytes, copied_bytes }
+        SnapshotPart { offset, length }
+        SnapshotSpec { volume, name }
+        SnapshotsSpec { snapshots }
+        Status { cluster_id, version, health, checks, controllers, nodes, pools, volumes, work }
+        StatusNodes { storage_online, storage, diskless_online, diskless }
+        StatusPool { name, nodes, filesystems, capacity_bytes, free_bytes }
+        Tenant {
+            name, pools, quota_bytes, quota_volumes, quota_snapshots, bytes, volumes, snapshots, nodes,
+            created, revision
+        }
+        TenantChange { pools, quota_bytes, quota_volumes, quota_snapshots }
+        TenantSpec { name, pools, quota_bytes, quota_volumes, quota_snapshots }
+        Token { name, role, created, expires_at, tenant, revision }
+        TokenDetails { token, networks, .. }
+        TokenRenewed { fingerprint }
+        TokenRequest { name, role, days, tenant, nonce, networks, .. }
+        TokenSpec { name, role, days, tenant, nonce }
+        Tombstone {
+            volume, volume_id, replica, node, pool, size_bytes, allocated_bytes, state, reason, deleted
+        }
+        Transport { name, available, remedy }
+        Volume {
+            name, id, size_bytes, growing_to_bytes, class, tenant, properties, limits, blank, state, reason,
+            epoch, config, min_in_sync, replicas, attachments, scrub, created, revision
+        }
+        VolumeAdoption { id, force, tenant }
+        VolumeChange { size_bytes, min_in_sync, properties, limits, class }
+        VolumeDetails {
+            volume, sector_size, encrypted, wrapped_key, open_on, idle_on, growing_on, retired, ..
+        }
+        VolumeRequest {
+            name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant,
+            sector_size, wrapped_key, nodes, ..
+        }
+        VolumeSpec {
+            name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant
+        }
+    }
+
+    enums! {
+        AttachmentRole { Serving, Forwarding }
+        AttachmentState { Attaching, Attached, Suspended, Failed, Detaching, Unknown }
+        BackupJobKind { Backup, Restore, Verify, Delete; _ }
+        BackupJobState { Queued, Running, Done, Failed; _ }
+        CheckResult { Passed, Warning, TooOld, Offline, Failed; _ }
+        ControllerRole { Leader, Follower, Learner }
+        EngineRolloutState { None, Canary, Soak, Upgrading, RollingBack, Upgraded, RolledBack; _ }
+        Health { Ok, Warn, Err }
+        MemberRole { Node, Controller }
+        NodeKind { Storage, Diskless }
+        NodeLeaving { Drain, Lost }
+        NodeState { Online, Offline, New }
+        PoolState { Ready, Pending, Failed, Offline }
+        ReplicaState { Creating, InSync, Stale, Syncing, Offline, Failed, Deleting }
+        ScheduleState { Ready, Running, Missed, Failed; _ }
+        ScrubState { Running, Complete, TooMuch, Cancelled, Overdue }
+        Severity { Info, Warning, Error }
+        SnapshotCopyState { Creating, Present, Copying, Missing, Failed, Offline, Deleting }
+        SnapshotState { Creating, Ready, Failed, Deleting }
+        TokenRole { Tenant, Viewer, Operator, Admin }
+        TombstoneState { Removing, Offline, Failed }
+        VolumeState { Creating, Healthy, Degraded, Unknown, Suspended, Failed, CatalogueBehind, Deleting }
+    }
+
+    members! {
+        BackupJobKind { word }
+        BackupJobState { is_finished, word }
+        ClassChange { apply_to }
+        EngineIssue { new }
+        EngineRollout { progress }
+        Identity { new }
+        NodeCheck { new }
+        ReplicaCountChange { new }
+        RestoreRequest { into_parts }
+        Schedule { describe_retention }
+        ScheduleFailure { new }
+        ScheduleState { word }
+        TokenDetails { new }
+        TokenRole { word }
+        VolumeDetails { new }
+    }
+
+    // A function with an `impl Trait` parameter can be named only with its types.
+    const _: fn(String, String) -> api::BackupSpec = api::BackupSpec::new;
+    const _: fn(String, String) -> api::Rekey = api::Rekey::new;
+    const _: fn(String, String) -> api::ScheduleSpec = api::ScheduleSpec::new;
+    const _: fn(&str, &str, String) -> api::NodeFinding = api::NodeFinding::passed;
+    const _: fn(&str, &str, api::CheckResult, String, String) -> api::NodeFinding = api::NodeFinding::new;
+}
+
+mod problem {
+    use stor_api::problem::{self as api, CONTENT_TYPE};
+
+    structs! {
+        Problem { kind, status, title, detail, remedy, placement }
+    }
+
+    members! {
+        Problem { code }
+    }
+}
+
+mod satellite_command {
+    use stor_api::satellite_command::{data_flags, start};
+}
+
+mod size {
+    use stor_api::size::{
+        self as api, BLOCK, MAX_VOLUME, MIN_VOLUME, check_volume, format, parse, parse_rate, parse_sector,
+    };
+
+    enums! {
+        SizeError {
+            Form { text }, Unit { text, suffix }, Negative { text }, Fraction { text }, Overflow { text },
+            VolumeTooSmall { bytes }, VolumeTooLarge { bytes }
+        }
+    }
+}
+
+mod transfer {
+    use stor_api::transfer::{
+        self as api, BLOCK_BYTES, ContentChecksum, IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY,
+        MAX_CHUNK_BYTES, NAME_BUSY, chunk_checksum, data_runs, is_padded, volume_size,
+    };
+
+    structs! {
+        ExportRequest { id, volume, snapshot, .. }
+        ImportRequest { id, volume, .. }
+        ImportSummary { checksum, image_bytes, .. }
+        Transfer {
+            id, state, reason, volume, snapshot, size_bytes, sector_size, wrapped_key, image_bytes,
+            image_checksum, verified_bytes, ..
+        }
+    }
+
+    enums! {
+        TransferState { Preparing, Open, Verifying, Complete, Failed; _ }
+    }
+
+    members! {
+        ContentChecksum { to_hex, update }
+        ExportRequest { new }
+        ImportRequest { new }
+        ImportSummary { new }
+    }
+}
+
+/// The types of `stor-pki` that `SetupError` exposes.
+#[cfg(feature = "client")]
+mod pki {
+    use stor_pki as api;
+
+    enums! {
+        TokenError { MalformedJoinToken, MalformedApiToken, Random }
+        TrustError { Tls(_), Roots(_) }
+    }
+}
