@@ -6,6 +6,7 @@
 
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
+use std::time::Duration;
 
 use quick_xml::events::{BytesStart, Event};
 use stor_device::device_mapper::{self, Target};
@@ -20,6 +21,8 @@ use crate::pool::subprocess;
 
 /// The unit of `data_block_size`.
 const SECTOR: u64 = 512;
+/// Time limit for `thin_delta --version`.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A thin volume as the kernel knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +56,12 @@ impl ThinStore {
         base: Option<&str>,
         size: u64,
     ) -> Result<ChangeBitmap, ThinError> {
+        // The package can change while the satellite runs.
+        let version = subprocess::run(Path::new("thin_delta"), &["--version"], VERSION_TIMEOUT)?;
+        if misses_changes(&String::from_utf8_lossy(&version)) {
+            let reason = "thin_delta 1.0.0 to 1.0.5 misses changed blocks; upgrade thin-provisioning-tools";
+            return Err(self.scan_error(reason.to_owned()));
+        }
         let comparison = self.identify(name, base)?;
         metadata_snapshot::read(&self.group, &self.pool, |device| {
             // LVM reuses the id of a deleted volume. An id that is the same before and after the reservation
@@ -105,6 +114,13 @@ impl ThinStore {
             reason,
         }
     }
+}
+
+/// Whether the output of `--version` names a release that compares only the first address of adjacent chunks. It
+/// reports an overwrite as `same` with the right totals, so no check of its output finds that.
+fn misses_changes(version: &str) -> bool {
+    let mut numbers = version.split(|c: char| !c.is_ascii_digit() && c != '.');
+    numbers.any(|number| matches!(number, "1.0.0" | "1.0.1" | "1.0.2" | "1.0.3" | "1.0.4" | "1.0.5"))
 }
 
 /// The thin device id in the table of a volume in the pool with the device number `pool`. Rejects a volume
@@ -214,6 +230,16 @@ mod tests {
             .iter()
             .map(|range| (range.offset / CHUNK, range.len / CHUNK))
             .collect())
+    }
+
+    #[test]
+    fn releases_that_miss_changes_are_recognized() {
+        for version in ["1.0.0\n", "thin_delta 1.0.4\n", "1.0.5-2.el9"] {
+            assert!(misses_changes(version), "{version}");
+        }
+        for version in ["0.9.0\n", "thin_delta 1.0.6\n", "1.0.12", "1.1.0", "11.0.1"] {
+            assert!(!misses_changes(version), "{version}");
+        }
     }
 
     #[test]
