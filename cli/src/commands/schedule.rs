@@ -7,6 +7,7 @@ use crate::commands::completion;
 use crate::commands::event::short_time;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::IfExists;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, confirm, width};
 use crate::parse;
@@ -15,7 +16,7 @@ use crate::parse;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduleVerb {
     /// Create a schedule that takes snapshots or backups and deletes its old ones
-    Create(CreateArgs),
+    Create(Box<CreateArgs>),
     /// List schedules
     List,
     /// Show the details of a schedule, and the volumes for which it failed
@@ -69,12 +70,14 @@ pub(crate) struct CreateArgs {
     /// Keep the newest snapshot of each of the last N months
     #[arg(long, group = "retention", value_name = "N")]
     keep_monthly: Option<u16>,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// Runs a `storctl schedule` subcommand.
 pub(crate) async fn run(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> {
     match verb {
-        ScheduleVerb::Create(args) => create(context, args).await,
+        ScheduleVerb::Create(args) => create(context, *args).await,
         ScheduleVerb::List => context.out.list(
             context.client.schedules().await?,
             "no schedules found; see `storctl schedule create --help`",
@@ -105,11 +108,17 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.keep_daily = args.keep_daily.unwrap_or(0);
     spec.keep_weekly = args.keep_weekly.unwrap_or(0);
     spec.keep_monthly = args.keep_monthly.unwrap_or(0);
+    let lookup = context.client.schedule(&spec.name).await;
+    let existing = args
+        .if_exists
+        .check_lookup(&format!("schedule {}", spec.name), lookup, |one| {
+            Some(&one.created)
+        })?;
     if context.dry_run {
         return context.out.plan(&context.client.plan_schedule(&spec).await?);
     }
     let schedule = context.client.create_schedule(&spec).await?;
-    context.out.object(&schedule, |schedule| {
+    context.out.created(existing, &schedule, |schedule| {
         format!(
             "schedule {} created; next run at {}\n",
             schedule.name,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use stor_host::atomic_file::{OWNER_ONLY, sync_directory};
+use stor_input::disk_image::Format;
 
 use crate::error::{Exit, Failure};
 use crate::output::note;
@@ -27,6 +28,27 @@ fn exists(path: &Path) -> Failure {
 
 pub(crate) fn write_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::failed(format!("cannot write {}: {error}", path.display()))
+}
+
+/// The extensions of image formats, compressions and archives.
+const FORMAT_EXTENSIONS: &str =
+    "qcow2 qcow qed vmdk vhd vhdx vdi hdd dmg ova tar tgz zip 7z gz xz zst zstd bz2 lz4 lzo";
+
+/// Warns if the name of an image promises another format than `format`.
+pub(crate) fn warn_of_extension(path: &Path, format: Format) {
+    let (extension, format) = (
+        path.extension()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .to_lowercase(),
+        format.name(),
+    );
+    if extension != format && FORMAT_EXTENSIONS.split(' ').any(|known| known == extension) {
+        let path = path.display();
+        note(&format!(
+            "warning: {path} will be an uncompressed {format} image, although its name ends in .{extension}"
+        ));
+    }
 }
 
 impl ImageFile {

@@ -122,7 +122,7 @@ impl Subject {
             | Action::EndScrub { volume, .. }
             | Action::AcknowledgeScrub { volume } => named(volume, String::new()),
             Action::ChangeRemote { spec, .. } => named(&spec.name, String::new()),
-            Action::CreateBackup(job) => named(
+            Action::CreateBackup(job) | Action::CreateFullBackup(job) => named(
                 &job.subject.volume,
                 format!("@{} to {}", job.subject.name, job.remote),
             ),

@@ -56,6 +56,21 @@ pub struct Job {
     pub result: Option<JobResult>,
 }
 
+/// A backup in which a verification or a restore has found damage.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Damage {
+    /// Remote name.
+    pub remote: String,
+    /// The backup.
+    pub backup: BackupName,
+    /// ID of its volume.
+    pub volume_id: Uuid,
+    /// ID of its snapshot. Another cluster may have replaced the backup since.
+    pub snapshot_id: Uuid,
+    /// The error of the job.
+    pub reason: String,
+}
+
 /// The kind of a task. Its name is stored.
 pub fn kind_of(task: &Task) -> BackupJobKind {
     match task {
@@ -93,6 +108,23 @@ impl FromRow<'_, SqliteRow> for Job {
             result: json(row, "result")?,
         })
     }
+}
+
+impl FromRow<'_, SqliteRow> for Damage {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        Ok(Self {
+            remote: row.try_get("remote")?,
+            backup: json(row, "backup")?,
+            volume_id: uuid(row, "volume")?,
+            snapshot_id: uuid(row, "snapshot")?,
+            reason: row.try_get("reason")?,
+        })
+    }
+}
+
+/// Loads the damaged backups of one remote or of all, ordered by remote.
+pub fn damaged<'a>(conn: &'a mut SqliteConnection, remote: Option<&'a str>) -> Loading<'a, Vec<Damage>> {
+    Box::pin(sqlx::query_as(sql::DAMAGED_BACKUPS).bind(remote).fetch_all(conn))
 }
 
 /// Loads all remotes, ordered by name.

@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = ANNOTATIONS;
+pub const NEWEST: u32 = BACKUP_CHECKS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -51,3 +51,7 @@ pub const ANNOTATIONS: u32 = 11;
 
 /// An API token can have source networks.
 pub const SOURCE_NETWORKS: u32 = 11;
+
+/// A remote records the ID of its repository, damaged backups are recorded, and a backup can be full. A schedule's
+/// selector backs up a tenant's volume only to a remote that was granted to the tenant.
+pub const BACKUP_CHECKS: u32 = 12;

@@ -547,6 +547,12 @@ statements! {
     SET_REMOTE = "INSERT INTO remotes (name, spec, created, revision) VALUES (?, ?, ?, ?) \
         ON CONFLICT (name) DO UPDATE SET spec = excluded.spec, revision = excluded.revision";
     DELETE_REMOTE = "DELETE FROM remotes WHERE name = ?";
+    DAMAGED_BACKUPS = "SELECT remote, backup, volume, snapshot, reason FROM damaged_backups \
+        WHERE ?1 IS NULL OR remote = ?1 ORDER BY remote, backup";
+    SET_BACKUP_DAMAGE = "INSERT OR REPLACE INTO damaged_backups (remote, backup, volume, snapshot, reason) \
+        VALUES (?, ?, ?, ?, ?)";
+    /// Forgets the damage of the backup `?2` in remote `?1`, or of all its backups.
+    CLEAR_BACKUP_DAMAGE = "DELETE FROM damaged_backups WHERE remote = ?1 AND (?2 IS NULL OR backup = ?2)";
     BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs WHERE id = ?";
     /// The parameters are the cursor, a tenant or NULL, a volume name or NULL, and the limit.

@@ -60,6 +60,10 @@ fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
     let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, &document);
     router
         .route_layer(from_fn_with_state(authorizer, authorize::check))
+        .route(
+            handlers::backup::PEER_PATH,
+            post(handlers::backup::record_download).with_state(Arc::clone(&cluster)),
+        )
         .route(denials::PEER_PATH, post(denials::receive).with_state(cluster))
         .fallback(async |uri: Uri| no_such_path(&uri))
         .method_not_allowed_fallback(method_not_allowed)

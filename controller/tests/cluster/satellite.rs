@@ -432,6 +432,10 @@ fn remote_response(request: &stor_proto::satellite::RemoteRequest) -> stor_proto
     }
     stor_proto::satellite::RemoteResponse {
         id: request.id,
-        response: serde_json::to_vec(&Response::Ok(listing)).unwrap(),
+        response: serde_json::to_vec(&Response::Ok(stor_backup::job::Reply {
+            listing,
+            ..Default::default()
+        }))
+        .unwrap(),
     }
 }

@@ -89,7 +89,8 @@ impl Error {
             ErrorKind::Exists => "choose another name, or delete the existing backup",
             ErrorKind::Full => "free space on the target, raise its quota, or delete old backups",
             ErrorKind::Damaged => {
-                "back up the volume again, which repairs the chunks that it still has, or use another backup"
+                "back up the volume under a new name, which repairs the chunks that it still has, and verify this \
+                 backup again; if it stays damaged, delete it and use another one"
             }
             ErrorKind::Local => "check the local disk and its free space",
             ErrorKind::Unavailable => "check that the target is reachable, and try again",

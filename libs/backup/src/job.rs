@@ -2,6 +2,7 @@
 //! as JSON. A field may be added with `#[serde(default)]`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -11,6 +12,7 @@ use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
 use crate::settings::Settings;
+use crate::volume::Volume;
 
 /// What a job does.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,8 +69,48 @@ impl Deletion {
                 Ok(_) | Err(_) => {}
             }
         }
+        if let (Some(run), Some((first, _))) = (&self.run, self.backups.first()) {
+            self.require_successor(&repository.volume(self.volume_id, progress), first, run)
+                .await?;
+        }
         repository.delete(self.volume_id, &self.backups, progress).await
     }
+
+    /// Fails unless `run` or a later run has a usable backup. Much can happen while a prune is queued.
+    async fn require_successor(&self, volume: &Volume, expired: &BackupName, run: &Run) -> Result<(), Error> {
+        let series = series(volume, expired, run).await?;
+        let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
+        for (planned, record) in series {
+            let stays = self
+                .backups
+                .iter()
+                .all(|(backup, _)| *backup != record.description.backup);
+            if stays && planned >= run.planned && volume.is_usable(&record, &packs, &damaged).await? {
+                return Ok(());
+            }
+        }
+        Err(Error::damaged(format!(
+            "the backup that replaces {expired} is missing or damaged"
+        ))
+        .with_remedy("the next successful run prunes again"))
+    }
+}
+
+/// Returns the backups that the schedule of `run` has made of the volume of `member`, each with its planned time.
+async fn series(volume: &Volume, member: &BackupName, run: &Run) -> Result<Vec<(i64, Record)>, Error> {
+    let owned = volume
+        .records(&member.volume)
+        .await?
+        .into_iter()
+        .filter_map(|(backup, record)| {
+            let record = record.ok()??;
+            let own = record.description.run.as_ref()?;
+            let is_owned = own.schedule_id == run.schedule_id
+                && backup.volume == member.volume
+                && backup.tenant == member.tenant;
+            is_owned.then_some((own.planned, record))
+        });
+    Ok(owned.collect())
 }
 
 impl Task {
@@ -118,16 +160,30 @@ pub struct Request {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operation {
-    /// Open the repository, and initialize it if the location is empty.
+    /// Open and test the repository, and initialize it if the location is empty.
     Create,
-    /// Open the repository.
+    /// Open and test the repository.
     Open,
     /// List backups.
     List(Query),
 }
 
-/// The response to a [`Request`]. Only a listing has entries.
-pub type Response = Result<Listing, Failure>;
+/// The response to a [`Request`].
+pub type Response = Result<Reply, Failure>;
+
+/// The result of an [`Operation`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Reply {
+    /// Empty, except for [`Operation::List`].
+    #[serde(flatten)]
+    pub listing: Listing,
+    /// The ID of the repository. A satellite of release 0.2.0 reports none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository_id: Option<Uuid>,
+    /// After a test: why the node can restore, but cannot back up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_error: Option<String>,
+}
 
 /// An error in the form in which it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -156,9 +212,12 @@ pub struct OwnedBackup {
     pub snapshot_id: Uuid,
     /// The planned time of its run, in Unix seconds.
     pub planned: i64,
+    /// Its manifest or one of its packs is missing or known to be damaged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
-/// The result of a successful job.
+/// What a job has done so far, or its result.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// Bytes that were read from the pool.
@@ -167,45 +226,48 @@ pub struct Summary {
     pub uploaded_bytes: u64,
     /// After a scheduled backup: the backups of that schedule and volume, including the new one.
     pub owned: Vec<OwnedBackup>,
+    /// The node has honoured [`Description::full`], which a satellite of release 0.2.0 ignores.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_full: bool,
+    /// The job has failed because its backup is damaged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub found_damage: bool,
 }
 
 impl Summary {
+    /// Summarizes a running job.
+    pub fn so_far(progress: &Progress) -> Self {
+        Self {
+            read_bytes: progress.read.load(Relaxed),
+            uploaded_bytes: progress.uploaded.load(Relaxed),
+            ..Self::default()
+        }
+    }
+
     /// Summarizes a new backup. For a scheduled one, lists the backups to which retention applies.
-    pub async fn of(repository: &Repository, record: &Record) -> Result<Self, Error> {
+    pub async fn of(
+        repository: &Repository,
+        record: &Record,
+        progress: &Arc<Progress>,
+    ) -> Result<Self, Error> {
         let new = &record.description;
-        let mut summary = Self {
-            read_bytes: record.read_bytes,
-            uploaded_bytes: record.uploaded_bytes,
-            owned: Vec::new(),
-        };
+        // The figures in the record may be those of an earlier job.
+        let mut summary = Self::so_far(progress);
         let Some(run) = &new.run else {
             return Ok(summary);
         };
-        let mut query = Query {
-            volume: Some(new.backup.volume.clone()),
-            limit: 1000,
-            ..Query::default()
-        };
-        loop {
-            let page = repository.list(&query).await?;
-            let readable = page.entries.into_iter().filter_map(|entry| entry.record.ok());
-            summary
-                .owned
-                .extend(readable.filter_map(|Record { description: old, .. }| {
-                    let planned = old.run.filter(|old| old.schedule_id == run.schedule_id)?.planned;
-                    (old.volume_id == new.volume_id && old.backup.tenant == new.backup.tenant).then_some(
-                        OwnedBackup {
-                            name: old.backup.name,
-                            snapshot_id: old.snapshot_id,
-                            planned,
-                        },
-                    )
-                }));
-            match page.next {
-                Some(next) if summary.owned.len() < MAX_OWNED => query.after = next,
-                _ => return Ok(summary),
-            }
+        let volume = repository.volume(new.volume_id, progress);
+        let series = series(&volume, &new.backup, run).await?;
+        let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
+        for (planned, record) in series.into_iter().take(MAX_OWNED) {
+            summary.owned.push(OwnedBackup {
+                is_damaged: !volume.is_usable(&record, &packs, &damaged).await?,
+                name: record.description.backup.name,
+                snapshot_id: record.description.snapshot_id,
+                planned,
+            });
         }
+        Ok(summary)
     }
 }
 

@@ -16,8 +16,10 @@ mod error;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+mod index;
 pub mod job;
 mod location;
+mod probe;
 mod progress;
 mod record;
 mod repository;

@@ -241,6 +241,7 @@ impl Settings {
             credentials,
             ca_certificates: self.ca_certificates.as_deref().map(certificates).transpose()?,
             passphrase: self.passphrase,
+            repository_id: self.repository_id,
         })
     }
 }

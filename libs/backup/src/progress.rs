@@ -20,6 +20,8 @@ const THROTTLE_BURST: Duration = Duration::from_millis(100);
 pub struct Progress {
     done: AtomicU64,
     total: AtomicU64,
+    pub(crate) read: AtomicU64,
+    pub(crate) uploaded: AtomicU64,
     activity: AtomicU64,
     cancelled: AtomicBool,
 }

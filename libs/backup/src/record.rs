@@ -55,6 +55,9 @@ pub struct Description {
     pub unformatted: bool,
     /// The run that made the backup, if a schedule did.
     pub run: Option<Run>,
+    /// The job must take nothing from an earlier backup. A record does not store this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
 }
 
 /// A run of a schedule.

@@ -16,11 +16,11 @@ use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Description, Entry, Listing, Query, Record};
 use crate::settings::{Secret, Settings};
 use crate::store::{self, Mode, Part, Patience, REPOSITORY_FILE, Store};
-use crate::volume::{Volume, read_record};
-use crate::{collect, restore};
+use crate::volume::{CONCURRENT_READS, Volume, list_records, read_record};
+use crate::{collect, probe, restore};
 
 const MAX_PAGE: usize = 1000;
-const CONCURRENT_RECORDS: usize = 32;
+const CONCURRENT_LISTINGS: usize = 16;
 
 /// Limits concurrent key derivations, which take 32 MiB each.
 static KEY_DERIVATIONS: Semaphore = Semaphore::const_new(2);
@@ -30,6 +30,7 @@ static KEY_DERIVATIONS: Semaphore = Semaphore::const_new(2);
 pub struct Repository {
     pub(crate) store: Store,
     pub(crate) tuning: Tuning,
+    id: Uuid,
     keys: Arc<Keys>,
     throttle: Arc<Throttle>,
 }
@@ -46,8 +47,8 @@ async fn with_passphrase<T: Send + 'static>(
     .await
 }
 
-/// Returns `None` if the repository file does not exist.
-async fn unlock(store: &Store, settings: &Settings) -> Result<Option<Keys>> {
+/// Returns the ID and the keys, or `None` if the repository file does not exist.
+async fn unlock(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys)>> {
     let Some(stored) = store
         .get(REPOSITORY_FILE, Part::AtMost(header::MAX_BYTES))
         .await?
@@ -55,16 +56,28 @@ async fn unlock(store: &Store, settings: &Settings) -> Result<Option<Keys>> {
         return Ok(None);
     };
     let header = Header::decode(&stored)?;
-    with_passphrase(settings, move |passphrase| header.unlock(passphrase))
-        .await
-        .map(Some)
+    if let Some(expected) = settings.repository_id.filter(|id| *id != header.id) {
+        let message = format!(
+            "{} holds another repository: its ID is {}, not {expected}",
+            settings.url, header.id
+        );
+        return Err(Error::new(ErrorKind::NoRepository, message).with_remedy(
+            "mount the same share on all storage nodes; if you replaced the repository, delete the remote and \
+             create it again",
+        ));
+    }
+    with_passphrase(settings, move |passphrase| {
+        Ok((header.id, header.unlock(passphrase)?))
+    })
+    .await
+    .map(Some)
 }
 
-async fn initialize(store: &Store, settings: &Settings) -> Result<Option<Keys>> {
+async fn initialize(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys)>> {
     // A new repository file would give existing backups the wrong key.
-    let has_backups = match store.list(records::DIRECTORY, "", 1).await {
+    let has_backups = match store.any_object(records::DIRECTORY).await {
         Err(error) if error.kind() == ErrorKind::NoRepository => false,
-        other => !other?.is_empty(),
+        other => other?.is_some(),
     };
     if has_backups {
         return unlock(store, settings).await?.map(Some).ok_or_else(|| {
@@ -73,10 +86,11 @@ async fn initialize(store: &Store, settings: &Settings) -> Result<Option<Keys>> 
                 .with_remedy("restore the file from a copy, or use an empty location")
         });
     }
-    let (file, keys) = with_passphrase(settings, Header::generate).await?;
+    let id = Uuid::new_v4();
+    let (file, keys) = with_passphrase(settings, move |passphrase| Header::generate(id, passphrase)).await?;
     match store.put(REPOSITORY_FILE, vec![file.into()], Mode::Create).await {
         Err(error) if error.kind() == ErrorKind::Exists => unlock(store, settings).await,
-        other => other.map(|()| Some(keys)),
+        other => other.map(|()| Some((id, keys))),
     }
 }
 
@@ -103,7 +117,7 @@ impl Repository {
         if keys.is_none() && may_initialize {
             keys = initialize(&store, &settings).await?;
         }
-        let keys = keys.ok_or_else(|| {
+        let (id, keys) = keys.ok_or_else(|| {
             let message = format!(
                 "{} is not a backup repository: {REPOSITORY_FILE} is missing",
                 settings.url
@@ -113,9 +127,21 @@ impl Repository {
         Ok(Self {
             store,
             tuning: Tuning::default(),
+            id,
             keys: Arc::new(keys),
             throttle: Arc::default(),
         })
+    }
+
+    /// Returns the ID of the repository. It is nil if release 0.2.0 initialized it.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// Tests the requests that a restore makes. Returns the error that a backup would get, because the target
+    /// refuses to write or to delete.
+    pub async fn probe(&self) -> Result<Option<Error>> {
+        Box::pin(probe::run(&self.store)).await
     }
 
     /// Applies a bandwidth limit to uploads and downloads.
@@ -146,46 +172,76 @@ impl Repository {
             names.truncate(limit);
             let next = names.last().filter(|_| has_more).map(records::relative_key);
             let reads = stream::iter(names).map(|backup| self.entry(backup));
-            let entries: Vec<Option<Entry>> = reads.buffered(CONCURRENT_RECORDS).try_collect().await?;
+            let entries: Vec<Option<Entry>> = reads.buffered(CONCURRENT_READS).try_collect().await?;
             let entries = entries.into_iter().flatten().collect();
             Ok(Listing { entries, next })
         };
         self.store.patience.limit(listing).await
     }
 
-    /// Returns at least `count` names that match the query, if there are that many.
+    /// Returns at least the first `count` names that match the query, if there are that many.
     async fn find(&self, query: &Query, count: usize) -> Result<Vec<BackupName>> {
         if !query.after.is_empty() && records::parse_key(&query.after).is_none() {
             return Err(Error::invalid("the position in the listing is invalid")
                 .with_remedy("pass the value that the previous page returned"));
         }
-        let (directory, prefix) = match &query.volume {
-            Some(volume) => {
-                records::check_volume(volume)?;
-                (format!("{}/{volume}", records::DIRECTORY), format!("{volume}/"))
+        let mut found = match &query.volume {
+            Some(volume) => self.names_of_volume(volume, query).await?,
+            None if query.name.is_none() && query.tenant.is_none() => {
+                self.names_after(&query.after, count).await?
             }
-            None => (records::DIRECTORY.to_owned(), String::new()),
+            None => {
+                self.store
+                    .list_all(records::DIRECTORY, |object| records::parse_key(&object.name))
+                    .await?
+            }
         };
-        let mut after = match query.after.strip_prefix(&prefix) {
-            Some(rest) => rest.to_owned(),
-            None if query.after < prefix => String::new(),
-            None => return Ok(Vec::new()),
-        };
-        let matches = |backup: &BackupName| {
+        found.retain(|backup| {
             query.name.as_ref().is_none_or(|name| *name == backup.name)
                 && (query.tenant.is_none() || query.tenant == backup.tenant)
+                && records::relative_key(backup) > query.after
+        });
+        found.sort_by_cached_key(records::relative_key);
+        Ok(found)
+    }
+
+    /// Lists one volume. A backup that the query names is found even if the listing omits it.
+    async fn names_of_volume(&self, volume: &str, query: &Query) -> Result<Vec<BackupName>> {
+        records::check_volume(volume)?;
+        let mut found = list_records(&self.store, volume).await?;
+        let named = BackupName {
+            volume: volume.to_owned(),
+            name: query.name.clone().unwrap_or_default(),
+            tenant: query.tenant.clone(),
         };
-        let mut found = Vec::new();
-        while found.len() < count {
-            let mut page = self.store.list(&directory, &after, MAX_PAGE).await?;
-            let names = page
-                .iter()
-                .filter_map(|object| records::parse_key(&format!("{prefix}{}", object.name)));
-            found.extend(names.filter(matches));
-            match page.pop() {
-                Some(last) if page.len() + 1 == MAX_PAGE => after = last.name,
-                _ => break,
-            }
+        if records::check_name(&named).is_ok()
+            && !found.contains(&named)
+            && self.store.exists(&records::key(&named)).await?
+        {
+            found.push(named);
+        }
+        Ok(found)
+    }
+
+    /// Lists whole volumes in the order of their keys, until it has `count` names after `after`. The order of a
+    /// service is unknown, so one listing of all records would have to be read to its end for every page.
+    async fn names_after(&self, after: &str, count: usize) -> Result<Vec<BackupName>> {
+        let start = after.split_inclusive('/').next().unwrap_or_default();
+        let mut volumes = self.store.directories(records::DIRECTORY).await?;
+        volumes.retain(|volume| records::check_volume(volume).is_ok() && *format!("{volume}/") >= *start);
+        volumes.sort_by_cached_key(|volume| format!("{volume}/"));
+        volumes.dedup();
+        let listings =
+            stream::iter(volumes).map(|volume| async move { list_records(&self.store, &volume).await });
+        let (mut listings, mut found) = (listings.buffered(CONCURRENT_LISTINGS), Vec::new());
+        while found.len() < count
+            && let Some(names) = listings.try_next().await?
+        {
+            found.extend(
+                names
+                    .into_iter()
+                    .filter(|backup| *records::relative_key(backup) > *after),
+            );
         }
         Ok(found)
     }

@@ -61,7 +61,7 @@ pub(crate) async fn read(
     if let Ok(current) = volume.record(backup).await
         && current.is_none_or(|current| current.manifest != record.manifest)
     {
-        best_effort("collect garbage", collect(&volume).await);
+        best_effort("collect garbage", collect(&volume, &backup.volume).await);
         if kind == Some(ErrorKind::Damaged) {
             return Err(not_found(backup));
         }
@@ -108,12 +108,10 @@ async fn read_held(
     transfer.downloads.shutdown().await;
     // No write may reach the sink after the operation has returned.
     drop(transfer.worker.running.write().await);
-    for pack in &transfer.damage.packs {
-        if let Err(error) = volume.mark_damaged(*pack).await {
-            best_effort("mark a damaged pack", Err(error));
-            break;
-        }
-    }
+    best_effort(
+        "mark the damaged packs",
+        volume.mark_damaged(&transfer.damage.packs).await,
+    );
     result?;
     transfer.damage.report(backup)
 }

@@ -47,4 +47,7 @@ pub struct Settings {
     pub ca_certificates: Option<String>,
     /// The passphrase of an encrypted repository.
     pub passphrase: Option<Secret>,
+    /// The ID of the repository that the location must hold. `None` accepts any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository_id: Option<uuid::Uuid>,
 }

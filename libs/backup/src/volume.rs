@@ -6,15 +6,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
-use crate::error::{Error, Result, blocking, unless_damaged};
+use crate::error::{Error, ErrorKind, Result, blocking, unless_damaged};
 use crate::format::blob::{self, Address, Decoder};
 use crate::format::keys::Keys;
 use crate::format::manifest::{self, Manifest, PageRef};
 use crate::format::names::{ManifestName, PackId};
 use crate::format::page::Page;
 use crate::format::{BlobId, from_hex, records, to_hex};
+use crate::index;
 use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Record};
 use crate::store::{Mode, Part, Store};
@@ -23,6 +25,18 @@ pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const PACKS: &str = "packs";
 pub(crate) const DAMAGE: &str = "damage";
 pub(crate) const REPAIRS: &str = "repairs";
+/// Number of small objects that are read at a time.
+pub(crate) const CONCURRENT_READS: usize = 32;
+
+/// Lists the backups of the volumes that have or had a name.
+pub(crate) async fn list_records(store: &Store, volume: &str) -> Result<Vec<BackupName>> {
+    let directory = format!("{}/{volume}", records::DIRECTORY);
+    store
+        .list_all(&directory, |object| {
+            records::parse_key(&format!("{volume}/{}", object.name))
+        })
+        .await
+}
 
 /// Reads a record. The name must be valid.
 pub(crate) async fn read_record(store: &Store, keys: &Keys, backup: &BackupName) -> Result<Option<Record>> {
@@ -61,9 +75,27 @@ impl Volume {
         read_record(&self.store, &self.keys, backup).await
     }
 
+    /// Reads the records that the index names, and those that are listed under the volume name `name`. A deleted
+    /// record and one of another volume are `None`.
+    pub(crate) async fn records(&self, name: &str) -> Result<Vec<(BackupName, Result<Option<Record>>)>> {
+        let mut names = BTreeSet::from_iter(list_records(&self.store, name).await?);
+        names.extend(index::entries(&self.store, self.id, records::DIRECTORY, records::parse_key).await?);
+        let reads = stream::iter(names).map(|backup| async move {
+            match self.record(&backup).await {
+                Err(error) if error.kind() != ErrorKind::Damaged => Err(error),
+                read => Ok((
+                    backup,
+                    read.map(|record| record.filter(|record| record.description.volume_id == self.id)),
+                )),
+            }
+        });
+        reads.buffered(CONCURRENT_READS).try_collect().await
+    }
+
     /// Waits for the bandwidth limit, and counts bytes that are about to be uploaded.
     pub(crate) async fn admit_upload(&self, bytes: usize) -> Result<()> {
         self.uploaded.fetch_add(bytes as u64, Relaxed);
+        self.progress().uploaded.fetch_add(bytes as u64, Relaxed);
         self.throttle.admit(bytes as u64, self.progress()).await
     }
 
@@ -97,29 +129,68 @@ impl Volume {
         let listing = self.store.list_all(&directory, |object| {
             Some((PackId::parse(&object.name)?, object.size))
         });
-        let mut packs = listing.await?;
-        packs.sort_unstable();
+        listing.await
+    }
+
+    /// Returns the packs of a manifest that do not exist or have the wrong size. `listed` is from [`Self::packs`].
+    pub(crate) async fn missing_packs(
+        &self,
+        manifest: &Manifest,
+        listed: &[(PackId, u64)],
+    ) -> Result<BTreeSet<PackId>> {
+        let needed = manifest
+            .live_packs()
+            .map(|(pack, used)| (pack, u64::from(used.size)));
+        let unlisted: Vec<_> = needed
+            .filter(|pack| listed.binary_search(pack).is_err())
+            .collect();
+        let reads = stream::iter(unlisted).map(|(pack, size)| async move {
+            // Only a pack of the right size has exactly one byte in this range.
+            let end = Part::Range(size.saturating_sub(1)..size + 1);
+            Ok((self.download(&self.key(PACKS, pack), end).await?.len() != 1).then_some(pack))
+        });
+        let missing: Result<Vec<_>> = reads.buffered(CONCURRENT_READS).try_collect().await;
+        Ok(missing?.into_iter().flatten().collect())
+    }
+
+    /// Returns the packs that are marked as damaged.
+    pub(crate) async fn damage(&self) -> Result<BTreeSet<PackId>> {
+        let directory = self.directory(DAMAGE);
+        let listing = self
+            .store
+            .list_all(&directory, |object| PackId::parse(&object.name));
+        let mut packs = BTreeSet::from_iter(listing.await?);
+        // No pack name is used twice, so the entry of a deleted marker matches no pack.
+        packs.extend(index::entries(&self.store, self.id, &directory, PackId::parse).await?);
         Ok(packs)
     }
 
-    /// Lists the packs that are marked as damaged.
-    pub(crate) async fn damage(&self) -> Result<BTreeSet<PackId>> {
-        let directory = self.directory(DAMAGE);
-        let packs = self
-            .store
-            .list_all(&directory, |object| PackId::parse(&object.name))
-            .await?;
-        Ok(packs.into_iter().collect())
+    pub(crate) async fn mark_damaged(&self, packs: &BTreeSet<PackId>) -> Result<()> {
+        if packs.is_empty() {
+            return Ok(());
+        }
+        let keys: Vec<String> = packs.iter().map(|pack| self.key(DAMAGE, pack)).collect();
+        for key in &keys {
+            self.store
+                .put(key, vec![Bytes::from_static(b"\n")], Mode::Overwrite)
+                .await?;
+        }
+        index::update(&self.store, self.id, keys, Vec::new()).await
     }
 
-    pub(crate) async fn mark_damaged(&self, pack: PackId) -> Result<()> {
-        self.store
-            .put(
-                &self.key(DAMAGE, pack),
-                vec![Bytes::from_static(b"\n")],
-                Mode::Overwrite,
-            )
-            .await
+    /// Whether a backup has its manifest and all its packs, and none of them is among `damaged`. No chunk is read.
+    pub(crate) async fn is_usable(
+        &self,
+        record: &Record,
+        listed: &[(PackId, u64)],
+        damaged: &BTreeSet<PackId>,
+    ) -> Result<bool> {
+        let read = self.read_manifest(records::manifest_of(record)?).await;
+        let Some(manifest) = unless_damaged(read)?.flatten() else {
+            return Ok(false);
+        };
+        let is_marked = manifest.live_packs().any(|(pack, _)| damaged.contains(&pack));
+        Ok(!is_marked && self.missing_packs(&manifest, listed).await?.is_empty())
     }
 
     pub(crate) async fn repairs(&self) -> Result<BTreeSet<BlobId>> {

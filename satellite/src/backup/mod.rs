@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stor_backup::Throttle;
-use stor_backup::job::{Assignment, Task};
+use stor_backup::job::{Assignment, Summary, Task};
 use stor_proto::satellite::{self as proto, BackupJobState};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use tokio::time::Instant;
@@ -206,6 +206,7 @@ impl Job {
             State::Running(worker) => {
                 (status.done_bytes, status.total_bytes) = worker.progress();
                 status.error = worker.last_error();
+                status.summary = serde_json::to_vec(&worker.summary()).unwrap_or_default();
             }
             State::Ended(Ok(summary)) => {
                 status.set_state(BackupJobState::Done);
@@ -219,6 +220,11 @@ impl Job {
                 });
                 status.error.clone_from(&error.message);
                 status.is_temporary = error.is_temporary;
+                let summary = Summary {
+                    found_damage: error.found_damage,
+                    ..Summary::default()
+                };
+                status.summary = serde_json::to_vec(&summary).unwrap_or_default();
             }
         }
         status

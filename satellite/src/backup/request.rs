@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use stor_backup::job::{Failure, Operation, Request, Response};
-use stor_backup::{Listing, Patience, Repository};
+use stor_backup::job::{Failure, Operation, Reply, Request, Response};
+use stor_backup::{Patience, Repository};
 use stor_proto::satellite::{self as proto, from_satellite};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -44,8 +44,15 @@ async fn perform(encoded: &[u8]) -> Response {
         Operation::Open | Operation::List(_) => Repository::open(&settings, Patience::Interactive).await?,
     };
     drop(permit);
+    let mut reply = Reply {
+        repository_id: Some(repository.id()),
+        ..Reply::default()
+    };
     match operation {
-        Operation::Create | Operation::Open => Ok(Listing::default()),
-        Operation::List(query) => Ok(repository.list(&query).await?),
+        Operation::Create | Operation::Open => {
+            reply.write_error = repository.probe().await?.map(|error| error.to_string());
+        }
+        Operation::List(query) => reply.listing = repository.list(&query).await?,
     }
+    Ok(reply)
 }

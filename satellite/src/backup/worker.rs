@@ -39,6 +39,8 @@ pub(super) struct JobError {
     pub(super) is_local: bool,
     /// The remote is unavailable.
     pub(super) is_temporary: bool,
+    /// An object in the remote is missing or corrupt.
+    pub(super) found_damage: bool,
 }
 
 impl JobError {
@@ -47,6 +49,7 @@ impl JobError {
             message: message.to_string(),
             is_local: true,
             is_temporary: false,
+            found_damage: false,
         }
     }
 }
@@ -61,6 +64,7 @@ impl From<stor_backup::Error> for JobError {
             // A directory may be unmounted on this node only.
             is_local: matches!(error.kind(), ErrorKind::Local | ErrorKind::NoRepository),
             is_temporary: error.kind() == ErrorKind::Unavailable,
+            found_damage: error.kind() == ErrorKind::Damaged,
         }
     }
 }
@@ -159,6 +163,11 @@ impl Worker {
         (shared.progress.done_bytes(), shared.progress.total_bytes())
     }
 
+    /// What the current attempt has read and uploaded.
+    pub(super) fn summary(&self) -> Summary {
+        Summary::so_far(&self.job.shared().progress)
+    }
+
     /// Why the job is retrying; empty once it has come further than before.
     pub(super) fn last_error(&self) -> String {
         let shared = self.job.shared();
@@ -253,7 +262,11 @@ impl Job {
                 let (location, size) = (location.clone(), description.size_bytes);
                 let source = blocking(move || SnapshotSource::open(location, size)).await?;
                 let record = repository.backup(description, Arc::new(source), progress).await?;
-                return Ok(Summary::of(&repository, &record).await?);
+                let summary = Summary::of(&repository, &record, progress).await?;
+                return Ok(Summary {
+                    is_full: description.full,
+                    ..summary
+                });
             }
             Work::Restore(record, target) => {
                 // Each replica has its own hold on the backup.

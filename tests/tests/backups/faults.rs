@@ -49,7 +49,9 @@ fn survive_kills(target: &Target) -> anyhow::Result<()> {
         let expected = prepare(cluster, target, 160)?;
         set_limit(cluster, "2MiB")?;
         let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
-        let job = wait_for_job(cluster, &job.id, |job| job.done_bytes > 0)?;
+        let job = wait_for_job(cluster, &job.id, |job| {
+            job.done_bytes > 0 && job.read_bytes > 0 && job.uploaded_bytes > 0
+        })?;
         ensure!(
             storctl(cluster, "backup list --remote r -o name")?.is_empty(),
             "a partial backup is listed"

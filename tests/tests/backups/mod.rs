@@ -11,6 +11,7 @@ mod disaster;
 mod faults;
 mod formats;
 pub(crate) mod incremental;
+mod results;
 mod schedules;
 mod tenants;
 

@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use stor_tests::cluster::{self, Cluster};
+use stor_tests::wait;
 
 use super::{Target, storctl};
 
@@ -68,5 +69,30 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
         run(&b, "volume set b-db --property stor/schedule=n")?;
         refused(&a, "volume set a-db --property stor/schedule=n", "not granted")?;
         refused(&a, "backup list --remote r", "remote r not found")
+    })
+}
+
+#[test]
+fn selector_backs_up_only_the_tenants_that_were_granted_the_remote() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        target.add_to(cluster)?;
+        for name in ["a", "b"] {
+            let token = tenant(cluster, name)?;
+            storctl(
+                cluster,
+                &format!("volume set {name}-db --property tier=db --token-file {token}"),
+            )?;
+        }
+        storctl(cluster, "remote grant r b")?;
+        storctl(
+            cluster,
+            "schedule create n --cron *\t*\t*\t*\t* --keep 1 --remote r -l tier=db",
+        )?;
+        let jobs = || storctl(cluster, "backup jobs -o json");
+        wait::until(wait::LONG, "the first run", || Ok(jobs()?.contains("b-db")))?;
+        ensure!(!jobs()?.contains("a-db"));
+        ensure!(storctl(cluster, "schedule describe n -o json")?.contains("not granted to tenant a"));
+        Ok(())
     })
 }

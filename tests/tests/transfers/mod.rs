@@ -1,5 +1,6 @@
 //! Imports and exports with `storctl`.
 
+mod downloads;
 mod faults;
 mod images;
 mod tenants;

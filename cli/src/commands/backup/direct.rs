@@ -13,6 +13,7 @@ use stor_backup::{
     Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink,
 };
 use stor_encryption::Cipher;
+use stor_input::disk_image::Format;
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
@@ -24,7 +25,7 @@ use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::key_file::KeyFile;
 use crate::output::Output;
-use crate::output::image_file::{ImageFile, write_failure};
+use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
 use crate::output::progress::Progress;
 use crate::parse;
 
@@ -108,6 +109,7 @@ fn settings(global: &Global, mut access: AccessArgs, url: &str) -> Result<Settin
         credentials: key.or(spec.instance_credentials.then_some(Credentials::Instance)),
         ca_certificates: spec.ca_certificates,
         passphrase: spec.passphrase.map(secret),
+        repository_id: None,
     })
 }
 
@@ -215,6 +217,7 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
         .clone()
         .map_err(|error| Failure::failed(format!("cannot read backup {name}")).detail(error))?;
     let cipher = cipher(out, name, &record, key_file)?;
+    warn_of_extension(path, Format::Raw);
     let [size, data] = [record.description.size_bytes, record.data_bytes].map(size::format);
     if global.dry_run {
         return out.step(format!(

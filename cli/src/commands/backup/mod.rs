@@ -14,7 +14,9 @@ use crate::commands::remote::access::AccessArgs;
 use crate::commands::snapshot::{self, Name};
 use crate::commands::{completion, volume};
 use crate::context::Context;
+use crate::duration::short_time;
 use crate::error::{Exit, Failure};
+use crate::existing::{Existing, IfExists, found};
 use crate::output::{Done, confirm};
 use crate::{parse, watch};
 pub(crate) use direct::run as run_without_cluster;
@@ -24,14 +26,7 @@ use job::{Follower, through_outage};
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
     /// Back a snapshot up to a remote; the snapshot is taken if it does not exist
-    Create {
-        /// Snapshot to back up
-        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot::new_snapshot)]
-        backup: Name,
-        /// Remote to upload to [default: the only remote]
-        #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
-        remote: Option<String>,
-    },
+    Create(CreateArgs),
     /// List the backups in a remote
     List(Box<ListArgs>),
     /// Show the details of a backup
@@ -103,6 +98,22 @@ pub(crate) struct OneBackup {
     location: Location,
 }
 
+/// Arguments of `storctl backup create`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateArgs {
+    /// Snapshot to back up; without @NAME, a new one that is named after the time
+    #[arg(value_name = "VOLUME[@NAME]", add = completion::snapshots(), value_parser = snapshot::new_snapshot)]
+    backup: Name,
+    /// Remote to upload to [default: the only remote]
+    #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
+    remote: Option<String>,
+    /// Read and upload all data, instead of the changes since an earlier backup
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
+}
+
 /// Arguments of `storctl backup list`.
 #[derive(Debug, Args)]
 #[command(mut_group("access", |group| group.requires("from").conflicts_with("remote")))]
@@ -155,6 +166,8 @@ pub(crate) struct RestoreArgs {
     /// Minimum number of in-sync replicas [default: 1, or 2 with 3 or more replicas]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 fn backup_name(text: &str) -> Result<Name, String> {
@@ -165,7 +178,7 @@ fn backup_name(text: &str) -> Result<Name, String> {
 pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failure> {
     let (client, out) = (&context.client, &context.out);
     match verb {
-        BackupVerb::Create { backup, remote } => create(context, &backup, remote.as_deref()).await,
+        BackupVerb::Create(args) => create(context, &args).await,
         BackupVerb::List(args) => {
             let remote = select_remote(context, args.remote.as_deref()).await?;
             let filter = Filter {
@@ -224,21 +237,53 @@ async fn select_remote(context: &Context, named: Option<&str>) -> Result<String,
 }
 
 /// The output of `--no-wait`.
-fn print_started(context: &Context, job: &BackupJob) -> Result<(), Failure> {
-    context.out.object(job, |job| {
+fn print_started(context: &Context, job: &BackupJob, existing: Option<Existing>) -> Result<(), Failure> {
+    context.out.created(existing, job, |job| {
         format!("{} started as job {}\n", render::operation(job), job.id)
     })
 }
 
-async fn create(context: &Context, name: &Name, remote: Option<&str>) -> Result<(), Failure> {
-    let (client, remote) = (&context.client, select_remote(context, remote).await?);
-    let spec = BackupSpec::new(&name.volume, &name.name);
+/// Applies `--if-exists` to the name of a new backup.
+async fn check_existing(
+    context: &Context,
+    remote: &str,
+    args: &CreateArgs,
+) -> Result<Option<Existing>, Failure> {
+    let (client, name) = (&context.client, &args.backup);
+    let owner = found(client.volume(&name.volume).await)?.map(|volume| volume.tenant);
+    let mut reference = BackupRef::new(remote, &name.volume, &name.name);
+    reference.tenant = owner.as_ref().and_then(Option::as_deref);
+    // Only a backup of the volume's owner counts. A conflict means that several other tenants have one.
+    match found(client.describe_backup(reference).await) {
+        Ok(Some(backup)) if owner.is_none_or(|owner| owner == backup.tenant) => {
+            let since = backup.error.is_none().then_some(&*backup.finished);
+            args.if_exists.check(&format!("backup {name}"), since).map(Some)
+        }
+        Err(failure) if failure.exit != Exit::Conflict => Err(failure),
+        Ok(_) | Err(_) => Ok(None),
+    }
+}
+
+async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
+    let (client, name) = (&context.client, &args.backup);
+    let remote = select_remote(context, args.remote.as_deref()).await?;
+    let existing = check_existing(context, &remote, args).await?;
+    if existing.is_none()
+        && let Some(snapshot) = found(client.snapshot(&name.volume, &name.name).await)?
+    {
+        let taken = short_time(&snapshot.created);
+        context
+            .out
+            .remark(&format!("using the existing snapshot {name} from {taken}"));
+    }
+    let mut spec = BackupSpec::new(&name.volume, &name.name);
+    spec.full = args.full;
     if context.dry_run {
         return context.out.plan(&client.plan_backup(&remote, &spec).await?);
     }
     let job = client.create_backup(&remote, &spec).await?;
     if context.no_wait {
-        return print_started(context, &job);
+        return print_started(context, &job, existing);
     }
     let mut reference = BackupRef::new(&remote, &name.volume, &name.name);
     reference.tenant = job.tenant.as_deref();
@@ -247,7 +292,7 @@ async fn create(context: &Context, name: &Name, remote: Option<&str>) -> Result<
         through_outage(|_| {}, async || client.describe_backup(reference).await).await
     })
     .await?;
-    context.out.object(&backup, |backup| {
+    context.out.created(existing, &backup, |backup| {
         let [read, uploaded] = [backup.read_bytes, backup.uploaded_bytes].map(size::format);
         format!("backup {name} created in remote {remote}: {read} read, {uploaded} uploaded\n")
     })
@@ -256,6 +301,7 @@ async fn create(context: &Context, name: &Name, remote: Option<&str>) -> Result<
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (client, OneBackup { backup, location }) = (&context.client, &args.source);
     let remote = select_remote(context, location.remote.as_deref()).await?;
+    let existing = volume::check_existing(context, &args.name, args.if_exists).await?;
     let spec = RestoreSpec {
         name: args.name,
         size_bytes: args.size.map(|size| size.bytes),
@@ -274,8 +320,10 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
             .plan(&client.plan_backup_restore(reference, &spec).await?);
     }
     let job = client.restore_backup(reference, &spec).await?;
+    // A restore that is still running does copy the data.
+    let existing = existing.filter(|_| job.state.is_finished());
     if context.no_wait {
-        return print_started(context, &job);
+        return print_started(context, &job, existing);
     }
     let volume = job::interruptible(async |follower| {
         follower.wait(context, job).await?;
@@ -285,7 +333,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         volume::wait_until_created(&context, &spec.name).await
     })
     .await?;
-    context.out.object(&volume, |volume| {
+    context.out.created(existing, &volume, |volume| {
         volume::created_from_message(volume, &format!("backup {backup}"), true)
     })
 }
@@ -300,7 +348,7 @@ async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -
     }
     let job = context.client.verify_backup(reference).await?;
     if context.no_wait {
-        return print_started(context, &job);
+        return print_started(context, &job, None);
     }
     let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
     context
@@ -353,7 +401,7 @@ async fn delete_one(context: &Context, follower: &Follower, backup: BackupRef<'_
     }
     let job = context.client.delete_backup(backup).await?;
     if context.no_wait {
-        return print_started(context, &job);
+        return print_started(context, &job, None);
     }
     follower.wait(context, job).await?;
     let name = format!("{}@{}", backup.volume, backup.name);

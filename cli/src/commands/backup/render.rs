@@ -37,7 +37,13 @@ pub(super) fn table(backups: &[Backup]) -> Table {
             known(size::format(backup.uploaded_bytes)),
             known(short_time(&backup.created)),
             or_empty(backup.schedule.as_ref()).into(),
-            Cell::new(or_empty(backup.error.as_ref()), Tone::Bad),
+            Cell::new(
+                backup
+                    .damage
+                    .as_ref()
+                    .map_or(or_empty(backup.error.as_ref()), |_| "damaged"),
+                Tone::Bad,
+            ),
         ]);
     }
     table
@@ -51,6 +57,9 @@ pub(super) fn describe(backup: &Backup) -> String {
         .optional("Tenant", or_empty(backup.tenant.as_ref()));
     if let Some(error) = &backup.error {
         return fields.field("Error", Cell::new(error, Tone::Bad)).render();
+    }
+    if let Some(damage) = &backup.damage {
+        fields.field("Damage", Cell::new(damage, Tone::Bad));
     }
     let properties: Vec<String> = backup
         .properties

@@ -12,8 +12,9 @@ use crate::commands::completion;
 use crate::commands::event::short_time;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::existing::IfExists;
 use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, confirm};
+use crate::output::{Done, confirm, note};
 use crate::parse;
 use access::AccessArgs;
 
@@ -71,6 +72,8 @@ pub(crate) struct CreateArgs {
     /// Tenant that may use the remote; repeatable
     #[arg(long, value_delimiter = ',', add = completion::tenants(), value_parser = parse::existing)]
     tenant: Vec<String>,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// Arguments of `storctl remote grant` and `revoke`.
@@ -138,6 +141,7 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
             .plan(&context.client.plan_remote_change(&name, &change).await?);
     }
     let remote = context.client.change_remote(&name, &change).await?;
+    warn(&remote);
     context.out.object(&remote, |remote| {
         if change.grant.is_empty() && change.revoke.is_empty() {
             format!("remote {name} changed\n")
@@ -149,18 +153,29 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
     })
 }
 
+fn warn(remote: &Remote) {
+    if let Some(warning) = &remote.warning {
+        note(&format!("warning: {warning}"));
+    }
+}
+
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let mut spec = args.access.read(&args.location)?;
     spec.name = args.name;
     spec.max_bytes_per_second = args.bandwidth_limit.filter(|limit| *limit > 0);
     spec.tenants = args.tenant;
+    let lookup = context.client.remote(&spec.name).await;
+    let existing = args
+        .if_exists
+        .check_lookup(&format!("remote {}", spec.name), lookup, |one| Some(&one.created))?;
     if context.dry_run {
         return context.out.plan(&context.client.plan_remote(&spec).await?);
     }
     let remote = context.client.create_remote(&spec).await?;
-    context
-        .out
-        .object(&remote, |remote| format!("remote {} created\n", remote.name))?;
+    warn(&remote);
+    context.out.created(existing, &remote, |remote| {
+        format!("remote {} created\n", remote.name)
+    })?;
     if remote.encrypted {
         context
             .out

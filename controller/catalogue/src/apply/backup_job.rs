@@ -2,14 +2,15 @@
 
 use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_backup::job::{Deletion, Task};
-use stor_backup::{Description, Run};
+use stor_backup::{BackupName, Description, Run};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use super::backup_request::subjects;
 use super::{Apply, ApplyError, ApplyResult, Severity, json};
 use crate::backup::{self, Job};
 use crate::command::{JobEnd, JobResult};
-use crate::feature_version::BACKUPS;
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -70,6 +71,9 @@ impl Apply<'_> {
     pub(super) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
         let job = self.job_on(end.id, end.node.as_deref()).await?;
         self.conclude(&job, &end.result).await?;
+        if self.feature_version >= BACKUP_CHECKS && !self.dry_run {
+            self.update_backup_damage(&job, end).await?;
+        }
         if end.discard {
             self.discard_upload(&job).await?;
         }
@@ -81,6 +85,50 @@ impl Apply<'_> {
             self.insert_backup_job((prune.id, &job.remote), &task).await?;
         }
         Ok(Outcome::Changed)
+    }
+
+    /// Records the damage that a job has found, or forgets that of a backup that is now intact or deleted.
+    async fn update_backup_damage(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<()> {
+        match (&job.task, &end.result.error) {
+            (Task::Verify(record) | Task::Restore { record, .. }, Some(reason)) if end.found_damage => {
+                sqlx::query(sql::SET_BACKUP_DAMAGE)
+                    .bind(&job.remote)
+                    .bind(json(&job.backup)?)
+                    .bind(record.description.volume_id.to_string())
+                    .bind(record.description.snapshot_id.to_string())
+                    .bind(reason)
+                    .execute(&mut *self.conn)
+                    .await?;
+            }
+            (
+                Task::Verify(_)
+                | Task::Delete(Deletion {
+                    only_unfinished: false,
+                    ..
+                }),
+                None,
+            ) => {
+                for (backup, _) in subjects(&job.task).1 {
+                    self.clear_backup_damage(&job.remote, Some(&backup)).await?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Forgets the damage of one backup, or of all backups in the remote.
+    pub(super) async fn clear_backup_damage(
+        &mut self,
+        remote: &str,
+        backup: Option<&BackupName>,
+    ) -> ApplyResult<()> {
+        let query = sqlx::query(sql::CLEAR_BACKUP_DAMAGE).bind(remote);
+        query
+            .bind(backup.map(json).transpose()?)
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
     }
 
     pub(super) async fn cancel_backup_job(&mut self, id: Uuid) -> ApplyResult {
@@ -176,7 +224,11 @@ impl Apply<'_> {
             self.touch(node).await?;
         }
         let (name, remote) = (&job.backup, &job.remote);
+        // Every new backup uploads at least its manifest.
+        let is_repeated =
+            self.feature_version >= BACKUP_CHECKS && result.error.is_none() && result.uploaded_bytes == 0;
         let (kind, verb) = match &job.task {
+            Task::Backup(_) if is_repeated => ("backup-created", "already complete, so nothing was copied"),
             Task::Backup(_) => ("backup-created", "created"),
             Task::Restore { .. } => ("backup-restored", "restored"),
             Task::Verify(_) => ("backup-verified", "verified"),

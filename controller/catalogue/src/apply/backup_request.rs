@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::{Apply, ApplyResult, Severity, json};
 use crate::command::{BackupRestore, NewBackup, NewJob};
+use crate::feature_version::BACKUP_CHECKS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::VolumePhase;
@@ -22,7 +23,7 @@ const MAX_UNFINISHED_TENANT_JOBS: u64 = 1_000;
 const CLAIM_PREFIX: &str = "kubernetes/";
 
 /// The backups of a task with their snapshot IDs, and the ID of their volume.
-fn subjects(task: &Task) -> (Uuid, Vec<(BackupName, Uuid)>) {
+pub(super) fn subjects(task: &Task) -> (Uuid, Vec<(BackupName, Uuid)>) {
     let of = |one: &Description| (one.volume_id, vec![(one.backup.clone(), one.snapshot_id)]);
     match task {
         Task::Backup(description) => of(description),
@@ -81,9 +82,13 @@ impl Apply<'_> {
             .await?)
     }
 
-    pub(super) async fn create_backup(&mut self, job: &NewBackup) -> ApplyResult {
+    pub(super) async fn create_backup(&mut self, job: &NewBackup, full: bool) -> ApplyResult {
         let new = &job.subject;
         self.require_remote(&job.remote).await?;
+        let object = Object::new(Kind::Backup, format!("{}@{}", new.volume, new.name));
+        if full {
+            self.require_feature_version(BACKUP_CHECKS, &object)?;
+        }
         let existing = snapshot::snapshot_named(self.conn, &new.volume, &new.name).await?;
         let existing = existing.filter(|one| one.is_live() && self.can_see(one.tenant.as_deref()));
         if let Some(snapshot) = &existing {
@@ -92,7 +97,12 @@ impl Apply<'_> {
                 name: new.name.clone(),
                 tenant: snapshot.tenant.clone(),
             };
-            if self.is_queued(&job.remote, BackupJobKind::Backup, &name).await? {
+            let latest = backup::latest_job(self.conn, &job.remote, BackupJobKind::Backup, &name).await?;
+            if let Some(queued) = latest.filter(|job| job.result.is_none()) {
+                if full && queued.task.description().is_some_and(|one| !one.full) {
+                    let difference = "it is being made as an incremental backup".to_owned();
+                    return Err(Rejected::Exists { object, difference }.into());
+                }
                 return Ok(Outcome::Unchanged);
             }
         }
@@ -102,7 +112,8 @@ impl Apply<'_> {
         }
         if !self.dry_run {
             let snapshot = existing.map_or(new.id, |snapshot| snapshot.id);
-            self.queue_backup((job.id, &job.remote), snapshot, None).await?;
+            self.queue_backup((job.id, &job.remote), snapshot, None, full)
+                .await?;
         }
         Ok(Outcome::Created)
     }
@@ -113,6 +124,7 @@ impl Apply<'_> {
         job: (Uuid, &str),
         snapshot: SnapshotId,
         run: Option<Run>,
+        full: bool,
     ) -> ApplyResult<()> {
         let snapshot: Snapshot = snapshot::snapshot(self.conn, snapshot)
             .await?
@@ -129,6 +141,7 @@ impl Apply<'_> {
             size_bytes: snapshot.size,
             created: snapshot.created,
             run,
+            full,
             ..Description::default()
         };
         if let Some(volume) = load::volume(self.conn, snapshot.volume).await? {

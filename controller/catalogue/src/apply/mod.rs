@@ -354,7 +354,8 @@ impl Apply<'_> {
             Action::CreateRemote(spec) => Box::pin(self.create_remote(spec)),
             Action::ChangeRemote { spec, expect } => Box::pin(self.change_remote(spec, *expect)),
             Action::DeleteRemote { name, expect } => Box::pin(self.delete_remote(name, *expect)),
-            Action::CreateBackup(job) => Box::pin(self.create_backup(job)),
+            Action::CreateBackup(job) => Box::pin(self.create_backup(job, false)),
+            Action::CreateFullBackup(job) => Box::pin(self.create_backup(job, true)),
             Action::RestoreBackup(job) => Box::pin(self.restore_backup(job)),
             Action::StartImport { id, new } => Box::pin(self.start_import(*id, new)),
             Action::StartExport {

@@ -126,6 +126,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        self.clear_backup_damage(name, None).await?;
         sqlx::query(sql::DELETE_REMOTE)
             .bind(name)
             .execute(&mut *self.conn)

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
 use crate::command::{NewSnapshot, RunBatch, ScheduleRun, StoredScheduleSpec, Target};
-use crate::feature_version::{BACKUPS, SCHEDULES};
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULES};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::schedule::{self, MAX_SCHEDULES, Schedule};
@@ -279,6 +279,8 @@ impl Apply<'_> {
         let is_targeted = match &schedule.spec.target {
             Target::Volume(name) => *name == volume.name,
             Target::Class(class) => volume.spec.class.as_ref() == Some(class),
+            // A tenant sets the properties of its volumes, so a match is no decision of an operator.
+            Target::Selector(_) if self.feature_version >= BACKUP_CHECKS => false,
             Target::Selector(terms) => terms
                 .iter()
                 .all(|(key, value)| volume.properties.get(key) == Some(value)),
@@ -292,7 +294,8 @@ impl Apply<'_> {
         self.require_earlier_run_finished((volume.0, &new.volume), schedule.id)
             .await?;
         self.create_scheduled_snapshot(&id, planned, new).await?;
-        self.queue_backup((snapshot.0, remote), snapshot, Some(run)).await
+        self.queue_backup((snapshot.0, remote), snapshot, Some(run), false)
+            .await
     }
 
     /// Requests one snapshot and records the schedule as its owner. A rejection has written nothing.

@@ -835,6 +835,8 @@ pub enum Action {
     },
     /// Queues the backup of a snapshot.
     CreateBackup(NewBackup),
+    /// Queues a backup that takes nothing from earlier ones.
+    CreateFullBackup(NewBackup),
     /// Creates a volume whose replicas are filled from a backup.
     RestoreBackup(Box<NewJob<BackupRestore>>),
     /// Queues the verification of a backup.

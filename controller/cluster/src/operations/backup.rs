@@ -168,7 +168,12 @@ pub fn create<'a>(
             volume: volume.clone(),
             name: name.clone(),
         };
-        let action = Action::CreateBackup(new_job(remote, new));
+        let job = new_job(remote, new);
+        let action = if spec.full {
+            Action::CreateFullBackup(job)
+        } else {
+            Action::CreateBackup(job)
+        };
         let mut view = ctx.read_view().await?;
         view.check(&action).await??;
         let existing = snapshot::snapshot_named(view.rows(), volume, name)
@@ -209,6 +214,9 @@ pub fn create<'a>(
             return Err(Rejected::Exists { object, difference }.into());
         }
         let step = match existing {
+            Some(_) if entries.iter().any(|entry| entry.backup == backup) => {
+                format!("copy nothing, because backup {backup} exists in remote {remote}")
+            }
             Some(_) => format!("back up snapshot {backup} to remote {remote}"),
             None => format!("take snapshot {backup} and back it up to remote {remote}"),
         };
@@ -241,14 +249,36 @@ pub fn verify<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
     })
 }
 
+/// Finds a backup with its volume ID and snapshot ID. A damaged backup that has left the remote is found too, so
+/// that its deletion can end the health warning.
+async fn find_for_deletion(ctx: &Context, address: Address<'_>) -> Result<(BackupName, Uuid, Uuid)> {
+    let mut damaged = backup::damaged(ctx.read_view().await?.rows(), Some(address.remote)).await?;
+    let wanted = (address.volume, address.name, address.tenant.or(ctx.tenant()));
+    damaged.retain(|one| {
+        (
+            &*one.backup.volume,
+            &*one.backup.name,
+            one.backup.tenant.as_deref(),
+        ) == wanted
+    });
+    if let Some(gone) = damaged.pop()
+        && matching(ctx, address).await?.is_empty()
+    {
+        return Ok((gone.backup, gone.volume_id, gone.snapshot_id));
+    }
+    let Entry { backup, record } = find(ctx, address).await?;
+    let description = record.unwrap_or_default().description;
+    Ok((backup, description.volume_id, description.snapshot_id))
+}
+
 /// Queues the deletion of a backup.
 pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> BoxFuture<'a, Result<Queued>> {
     Box::pin(async move {
-        let Entry { backup, record } = find(ctx, address).await?;
-        let (remote, description) = (address.remote, record.unwrap_or_default().description);
+        let (backup, volume_id, snapshot_id) = find_for_deletion(ctx, address).await?;
+        let remote = address.remote;
         let deletion = Deletion {
-            volume_id: description.volume_id,
-            backups: vec![(backup.clone(), description.snapshot_id)],
+            volume_id,
+            backups: vec![(backup.clone(), snapshot_id)],
             run: None,
             only_unfinished: false,
         };

@@ -1,5 +1,6 @@
 //! Creates and changes remotes. Storage nodes test new settings before they are stored.
 
+use futures_util::future::BoxFuture;
 use stor_api::objects::{AccessKey, RemoteChange, RemoteSpec};
 use stor_api::{name, size};
 use stor_backup::job::Operation;
@@ -9,11 +10,14 @@ use stor_catalogue::command::StoredRemoteSpec;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome};
 
-use super::{Done, Explanation, OperationError, Options, Result, Running, plan, preview, remote_request};
+use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote_request};
 use crate::cluster::{Context, ReadView};
 
 /// The lowest rate limit. Below it, the transfer of one pack would outlast the timeouts of a job.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// An operation that also returns the warning from its test of the remote.
+type Testing<'a> = BoxFuture<'a, Result<(Done, Option<String>)>>;
 
 /// Loads a remote that the caller may use.
 pub async fn require(view: &mut ReadView, name: &str) -> Result<Remote> {
@@ -23,7 +27,7 @@ pub async fn require(view: &mut ReadView, name: &str) -> Result<Remote> {
 }
 
 /// Creates a remote, and initializes its location if that is empty.
-pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Running<'_> {
+pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Testing<'_> {
     Box::pin(async move {
         if name::check(name::Kind::Class, &request.name).is_err() {
             let shown: String = request.name.chars().take(name::MAX_NAME).collect();
@@ -41,7 +45,9 @@ pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Running<'
             (Some(key), false) => Some(credentials(key)),
             (None, instance) => instance.then_some(Credentials::Instance),
         };
-        let spec = StoredRemoteSpec {
+        let mut view = ctx.read_view().await?;
+        let existing = backup::remote(view.rows(), &request.name).await?;
+        let mut spec = StoredRemoteSpec {
             name: request.name,
             settings: normalize(Settings {
                 url: request.url,
@@ -50,26 +56,28 @@ pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Running<'
                 credentials,
                 ca_certificates: request.ca_certificates,
                 passphrase: request.passphrase.map(|secret| Secret(secret.0)),
+                // A repeated request must equal the stored remote.
+                repository_id: existing.and_then(|remote| remote.spec.settings.repository_id),
             })?,
             max_bytes_per_second: rate_limit(request.max_bytes_per_second)?,
             tenants: request.tenants.into_iter().collect(),
         };
         let action = Action::CreateRemote(Box::new(spec.clone()));
-        let mut view = ctx.read_view().await?;
         if options.dry_run {
             let step = format!(
                 "test {} from the storage nodes and create remote {}",
                 spec.settings.url, spec.name
             );
-            return preview(&mut view, &action, plan(vec![step])).await;
+            return Ok((preview(&mut view, &action, plan(vec![step])).await?, None));
         }
         // This also keeps the command from a controller that cannot decode it.
         if view.check(&action).await?? == Outcome::Unchanged {
-            return Ok(Done::Applied(Outcome::Unchanged));
+            return Ok((Done::Applied(Outcome::Unchanged), None));
         }
         drop(view);
-        remote_request::test(ctx, &spec, Operation::Create).await?;
-        Ok(Done::Applied(ctx.propose(action).await??))
+        let warning = remote_request::test(ctx, &mut spec, Operation::Create).await?;
+        let action = Action::CreateRemote(Box::new(spec));
+        Ok((Done::Applied(ctx.propose(action).await??), warning))
     })
 }
 
@@ -80,7 +88,7 @@ pub fn change<'a>(
     change: RemoteChange,
     expect: Option<u64>,
     options: Options,
-) -> Running<'a> {
+) -> Testing<'a> {
     Box::pin(async move {
         let mut view = ctx.read_view().await?;
         let old = require(&mut view, name).await?;
@@ -94,18 +102,20 @@ pub fn change<'a>(
         }
         spec.tenants.extend(change.grant);
         spec.tenants.retain(|tenant| !change.revoke.contains(tenant));
-        let action = Action::ChangeRemote {
-            spec: Box::new(spec.clone()),
+        let action = |spec| Action::ChangeRemote {
+            spec: Box::new(spec),
             expect: expect.unwrap_or(old.revision),
         };
         if options.dry_run {
-            return preview(&mut view, &action, plan(vec![format!("change remote {name}")])).await;
+            let steps = plan(vec![format!("change remote {name}")]);
+            return Ok((preview(&mut view, &action(spec), steps).await?, None));
         }
         drop(view);
+        let mut warning = None;
         if spec.settings != old.spec.settings {
-            remote_request::test(ctx, &spec, Operation::Open).await?;
+            warning = remote_request::test(ctx, &mut spec, Operation::Open).await?;
         }
-        Ok(Done::Applied(ctx.propose(action).await??))
+        Ok((Done::Applied(ctx.propose(action(spec)).await??), warning))
     })
 }
 

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use stor_backup::job::{Failure, Operation, Request, Response};
+use stor_backup::job::{Failure, Operation, Reply, Request, Response};
 use stor_backup::{Listing, Query};
 use stor_catalogue::command::{NodeKind, StoredRemoteSpec};
+use stor_catalogue::feature_version::BACKUP_CHECKS;
 use stor_catalogue::load;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -37,25 +38,45 @@ pub(super) async fn list(ctx: &Context, remote: &StoredRemoteSpec, query: Query)
         }
         result = ask(ctx, node, remote, &operation, started).await;
     }
-    result
+    result.map(|reply| reply.listing)
 }
 
-/// Performs `operation` on one node, and then opens the repository on the others. This finds a directory that is
-/// not shared.
-pub(super) async fn test(ctx: &Context, remote: &StoredRemoteSpec, operation: Operation) -> Result<()> {
+/// Performs `operation` on one node, and then requires the same repository on the others. This finds a directory
+/// that is not shared. Records the repository's ID in `remote`, and returns a warning.
+pub(super) async fn test(
+    ctx: &Context,
+    remote: &mut StoredRemoteSpec,
+    operation: Operation,
+) -> Result<Option<String>> {
     let started = Instant::now();
-    let (first, others) = nodes(ctx, remote, started).await?;
-    ask(ctx, &first, remote, &operation, started).await?;
-    let open = |node| ask(ctx, node, remote, &Operation::Open, started);
-    let results = join_all(
-        others
-            .iter()
-            .map(String::as_str)
-            .take(MAX_TESTING_NODES - 1)
-            .map(open),
-    )
-    .await;
-    results.into_iter().try_for_each(|result| result.map(drop))
+    let (first, mut others) = nodes(ctx, remote, started).await?;
+    others.truncate(MAX_TESTING_NODES - 1);
+    let reply = ask(ctx, &first, remote, &operation, started).await?;
+    remote.settings.repository_id = remote.settings.repository_id.or(reply.repository_id);
+    let mut found = warning(&first, reply);
+    let opened = others
+        .iter()
+        .map(|node| ask(ctx, node, remote, &Operation::Open, started));
+    for (node, reply) in others.iter().zip(join_all(opened).await) {
+        found = found.or(warning(node, reply?));
+    }
+    // An older controller would store the remote without the ID.
+    if load::feature_version(ctx.read_view().await?.rows()).await? < BACKUP_CHECKS {
+        remote.settings.repository_id = None;
+    }
+    Ok(found)
+}
+
+fn warning(node: &str, reply: Reply) -> Option<String> {
+    if reply.repository_id.is_none() {
+        return Some(format!(
+            "the satellite of node {node} is too old to test that restores work"
+        ));
+    }
+    let error = reply.write_error?;
+    Some(format!(
+        "node {node} can restore from the remote, but its backups will fail: {error}"
+    ))
 }
 
 /// The nodes that can perform a request, starting at a random one.
@@ -95,7 +116,7 @@ async fn ask(
     remote: &StoredRemoteSpec,
     operation: &Operation,
     started: Instant,
-) -> Result<Listing> {
+) -> Result<Reply> {
     let request = Request {
         settings: remote.settings.clone(),
         operation: operation.clone(),

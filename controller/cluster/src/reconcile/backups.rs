@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use sqlx::SqliteConnection;
 use stor_api::objects::CATALOGUE_VOLUME;
 use stor_backup::BackupName;
-use stor_backup::job::{Deletion, Summary, Task};
+use stor_backup::job::{Deletion, OwnedBackup, Summary, Task};
 use stor_catalogue::backup::{self, Job};
 use stor_catalogue::command::{JobEnd, JobResult, NewJob, NodeKind};
 use stor_catalogue::row::ReplicaPhase;
@@ -42,10 +42,24 @@ const LONG_QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 enum Failure {
     /// It failed before it could upload anything.
     NotStarted(String),
-    /// The remote was unavailable. The upload cannot be deleted now, and the next backup may reuse it.
-    Outage(String),
-    /// Any other cause. A backup's partial upload is deleted.
+    /// An object in the remote is missing or corrupt.
+    Damage(String),
+    /// Any other cause.
     Final(String),
+}
+
+impl Failure {
+    /// Classifies the failure of a job by what its nodes report.
+    fn reported(job: &Job, observed: &Observations, reason: String) -> Self {
+        let mut summaries = observed
+            .backup_job(job.id)
+            .flat_map(|(_, status)| serde_json::from_slice(&status.summary));
+        if summaries.any(|summary: Summary| summary.found_damage) {
+            Self::Damage(reason)
+        } else {
+            Self::Final(reason)
+        }
+    }
 }
 
 /// The leader's memory between passes. A new leader starts without it and at worst repeats an attempt.
@@ -127,7 +141,7 @@ impl Dispatcher {
                             .entry(job.id)
                             .or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
                         if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
-                            Some(finish(conn, &job, Err(Failure::Final(reason))).await?)
+                            Some(finish(conn, &job, Err(Failure::reported(&job, observed, reason))).await?)
                         } else {
                             None
                         }
@@ -195,10 +209,21 @@ impl Dispatcher {
                     .insert(node.to_owned(), status.error.clone());
                 return Ok(Some(assign(job, None)));
             }
-            BackupJobState::Failed if status.is_temporary => Err(Failure::Outage(status.error.clone())),
-            BackupJobState::Failed => Err(Failure::Final(status.error.clone())),
-            BackupJobState::Done => serde_json::from_slice(&status.summary)
-                .map_err(|error| Failure::Final(format!("node {node} reported an invalid result: {error}"))),
+            BackupJobState::Failed => Err(Failure::reported(job, observed, status.error.clone())),
+            BackupJobState::Done => match serde_json::from_slice::<Summary>(&status.summary) {
+                Ok(summary)
+                    if !summary.is_full && matches!(&job.task, Task::Backup(wanted) if wanted.full) =>
+                {
+                    Err(Failure::Final(
+                        "the backup is incremental, because its node is too old for a full one; upgrade the \
+                     satellites, and back up again under a new name"
+                            .to_owned(),
+                    ))
+                }
+                other => other.map_err(|error| {
+                    Failure::Final(format!("node {node} reported an invalid result: {error}"))
+                }),
+            },
         };
         finish(conn, job, result).await.map(Some)
     }
@@ -325,7 +350,8 @@ async fn finish(
     job: &Job,
     result: Result<Summary, Failure>,
 ) -> sqlx::Result<Action> {
-    let discard = matches!(result, Err(Failure::Final(_)));
+    let discard = matches!(result, Err(Failure::Damage(_) | Failure::Final(_)));
+    let found_damage = matches!(result, Err(Failure::Damage(_)));
     let (result, prune) = match result {
         Ok(summary) => {
             let result = JobResult {
@@ -335,7 +361,7 @@ async fn finish(
             };
             (result, prune(conn, job, summary).await?)
         }
-        Err(Failure::NotStarted(reason) | Failure::Outage(reason) | Failure::Final(reason)) => {
+        Err(Failure::NotStarted(reason) | Failure::Damage(reason) | Failure::Final(reason)) => {
             (JobResult::failed(reason), None)
         }
     };
@@ -345,6 +371,7 @@ async fn finish(
         result,
         prune,
         discard,
+        found_damage,
     })))
 }
 
@@ -365,17 +392,28 @@ async fn prune(
     };
     let mut owned = summary.owned;
     owned.sort_by_key(|backup| std::cmp::Reverse(backup.planned));
-    let series: Vec<_> = owned
-        .iter()
-        .map(|backup| OwnedSnapshot {
+    let damaged = backup::damaged(conn, Some(&job.remote)).await?;
+    for backup in &mut owned {
+        backup.is_damaged |= damaged.iter().any(|one| one.snapshot_id == backup.snapshot_id);
+    }
+    // A damaged backup takes no good one's place. It does not expire early either, because it may be repaired.
+    let verdicts = [Content::Uncertain, Content::Good].map(|if_damaged| {
+        let member = |backup: &OwnedBackup| OwnedSnapshot {
             id: SnapshotId(backup.snapshot_id),
             planned: backup.planned,
-            content: Content::Good,
-        })
-        .collect();
-    let expired = expired(&series, schedule.spec.retention);
-    owned
-        .retain(|backup| expired.contains(&SnapshotId(backup.snapshot_id)) && backup.name != new.backup.name);
+            content: if backup.is_damaged {
+                if_damaged
+            } else {
+                Content::Good
+            },
+        };
+        expired(
+            &owned.iter().map(member).collect::<Vec<_>>(),
+            schedule.spec.retention,
+        )
+    });
+    let has_expired = |id| verdicts.iter().all(|expired| expired.contains(&SnapshotId(id)));
+    owned.retain(|backup| has_expired(backup.snapshot_id) && backup.name != new.backup.name);
     let named = |name| BackupName {
         name,
         ..new.backup.clone()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use stor_backup::job::Summary;
+use stor_backup::job::{Deletion, Summary};
 use stor_backup::{Description, ErrorKind, Patience, Progress, Repository, Throttle};
 use stor_catalogue::command::StoredRemoteSpec;
 use tokio_util::task::AbortOnDropHandle;
@@ -74,10 +74,8 @@ async fn upload(
     description.size_bytes = source.size().map_err(|error| error.to_string())?;
     // Each attempt has other contents, so it must not resume from the checkpoint of an earlier one.
     (description.snapshot_id, description.created) = (Uuid::now_v7(), now());
-    let record = match repository
-        .backup(&description, Arc::new(source), &Arc::new(Progress::default()))
-        .await
-    {
+    let progress = Arc::new(Progress::default());
+    let record = match repository.backup(&description, Arc::new(source), &progress).await {
         // An earlier leader may have completed this run's backup.
         Err(error) if error.kind() == ErrorKind::Exists => {
             let earlier = repository.record(&description.backup).await.map_err(failed)?;
@@ -87,7 +85,15 @@ async fn upload(
         }
         other => other,
     };
-    Summary::of(&repository, &record.map_err(failed)?)
+    // No job can do this, because only this attempt knows its snapshot ID.
+    if record.is_err()
+        && let Err(error) = Deletion::of_unfinished(&description)
+            .perform(&repository, &progress)
+            .await
+    {
+        tracing::info!(%error, "the next backup of the catalogue removes this partial upload");
+    }
+    Summary::of(&repository, &record.map_err(failed)?, &progress)
         .await
         .map_err(failed)
 }

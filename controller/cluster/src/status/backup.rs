@@ -1,10 +1,11 @@
-//! The API objects of remotes, backups and backup jobs.
+//! The API objects of remotes, backups and backup jobs, and the health check for damaged backups.
 
-use stor_api::objects::{Backup, BackupJob, BackupJobState, Remote};
-use stor_backup::job::Task;
+use stor_api::objects::{Backup, BackupJob, BackupJobState, Check, Remote, Severity};
+use stor_backup::job::{Summary, Task};
 use stor_backup::{Credentials, Entry};
-use stor_catalogue::backup::{self as row, Job};
+use stor_catalogue::backup::{self as row, Damage, Job};
 
+use super::health::check;
 use crate::observed::Observations;
 
 /// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.
@@ -28,8 +29,8 @@ pub fn remote(row: &row::Remote, tenant: Option<&str>) -> Remote {
     remote
 }
 
-/// Builds the API object of a backup.
-pub fn backup(remote: &str, entry: Entry) -> Backup {
+/// Builds the API object of a backup. `damaged` belongs to its remote.
+pub fn backup(remote: &str, entry: Entry, damaged: &[Damage]) -> Backup {
     let mut backup = Backup::default();
     remote.clone_into(&mut backup.remote);
     (backup.volume, backup.name, backup.tenant) =
@@ -42,6 +43,9 @@ pub fn backup(remote: &str, entry: Entry) -> Backup {
         }
     };
     let description = record.description;
+    let is_same =
+        |one: &&Damage| one.snapshot_id == description.snapshot_id && one.backup == description.backup;
+    backup.damage = damaged.iter().find(is_same).map(|one| one.reason.clone());
     backup.volume_id = description.volume_id.to_string();
     backup.snapshot_id = description.snapshot_id.to_string();
     backup.cluster_id = description.cluster_id.to_string();
@@ -85,6 +89,8 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         // A restore is as far as its slowest replica.
         if let Some((_, slowest)) = reports.iter().min_by_key(|(_, status)| status.done_bytes) {
             (job.done_bytes, job.total_bytes) = (slowest.done_bytes, slowest.total_bytes);
+            let summary: Summary = serde_json::from_slice(&slowest.summary).unwrap_or_default();
+            (job.read_bytes, job.uploaded_bytes) = (summary.read_bytes, summary.uploaded_bytes);
             job.nodes = reports.iter().map(|(node, _)| (*node).clone()).collect();
         }
         job.reason = reports
@@ -100,4 +106,29 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         job.nodes.clear();
     }
     job
+}
+
+/// Returns one check for each remote with damaged backups.
+pub(super) fn checks(damaged: &[Damage]) -> impl Iterator<Item = Check> {
+    damaged.chunk_by(|a, b| a.remote == b.remote).filter_map(|all| {
+        let (Damage { remote, backup, .. }, others) = all.split_first()?;
+        let message = match others.len() {
+            0 => format!("backup {backup} in remote {remote} is damaged"),
+            more => format!("backup {backup} and {more} more in remote {remote} are damaged"),
+        };
+        let tenant = backup.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}"));
+        let arguments = format!("{backup} --remote {remote}{}", tenant.unwrap_or_default());
+        let remedy = format!(
+            "make a backup with a new name, which repairs what it can, and run storctl backup verify \
+             {arguments}; if that fails, run storctl backup delete {arguments} --yes"
+        );
+        let object = format!("remote/{remote}");
+        Some(check(
+            "BACKUP_DAMAGED",
+            Severity::Warning,
+            message,
+            object,
+            &remedy,
+        ))
+    })
 }

@@ -54,6 +54,8 @@ pub struct StatusInputs<'a> {
     pub snapshots: &'a [Snapshot],
     /// All snapshot schedules, as API objects.
     pub schedules: &'a [Schedule],
+    /// The damaged backups, ordered by remote.
+    pub damaged_backups: &'a [stor_catalogue::backup::Damage],
     /// The latest satellite reports.
     pub observed: &'a Observations,
     /// The catalogue rows of all nodes.
@@ -81,6 +83,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(scrubs::checks(inputs.rows));
     checks.extend(super::versions::checks(inputs.observed, &inputs.engine_rollout));
     checks.extend(super::schedules::checks(inputs.schedules));
+    checks.extend(super::backup::checks(inputs.damaged_backups));
     checks.extend(recovery::checks(&inputs));
     checks.extend(inputs.ca_rotation.and_then(ca_rotation));
     checks.extend(evacuation::checks(&inputs));

@@ -97,11 +97,11 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                 Some(_) if schedule.target.catalogue => ("back up the catalogue".to_owned(), String::new()),
                 Some(remote) => (
                     format!("back up volume {volume}"),
-                    format!(" or make the backup now: storctl backup create {volume}@NAME --remote {remote}"),
+                    format!(" or make the backup now: storctl backup create {volume} --remote {remote}"),
                 ),
                 None => (
                     format!("take a snapshot of volume {volume}"),
-                    format!(" or take the snapshot now: storctl snapshot create {volume}@NAME"),
+                    format!(" or take the snapshot now: storctl snapshot create {volume}"),
                 ),
             };
             warn(

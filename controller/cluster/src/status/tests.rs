@@ -234,6 +234,7 @@ fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controlle
         tombstones: &[],
         snapshots: &[],
         schedules: &[],
+        damaged_backups: &[],
         observed,
         node_rows: &[],
         evacuation: &[],

@@ -243,7 +243,7 @@ async fn restore_and_its_volume_end_together() {
 }
 
 #[tokio::test]
-async fn upload_is_discarded_unless_the_remote_was_only_unavailable() {
+async fn upload_is_discarded_after_a_cancellation_a_failure_and_an_outage() {
     for (is_cancelled, is_temporary) in [(true, false), (false, false), (false, true)] {
         let (mut c, dispatcher) = (queued_backup().await, &mut Dispatcher::default());
         pass(&mut c, dispatcher, &both(&[])).await;
@@ -263,10 +263,7 @@ async fn upload_is_discarded_unless_the_remote_was_only_unavailable() {
         }
         let queued = backup::ready_jobs(&mut c.conn, "", 9).await.unwrap();
         let is_cleanup = |job: &&Job| matches!(&job.task, Task::Delete(deletion) if deletion.only_unfinished);
-        assert_eq!(
-            queued.iter().filter(is_cleanup).count(),
-            usize::from(!is_temporary)
-        );
+        assert_eq!(queued.iter().filter(is_cleanup).count(), 1);
     }
 }
 
@@ -364,6 +361,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
                 name: new.backup.name.clone(),
                 snapshot_id: new.id,
                 planned: new.task.run().unwrap().planned,
+                is_damaged: false,
             });
         } else {
             assert_eq!(
@@ -374,6 +372,9 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
         }
         pass(&mut c, dispatcher, &both(&[])).await;
         pass(&mut c, dispatcher, &both(&[status(new.id, state, &summary)])).await;
+        // The upload of a failed backup is deleted, also after an outage.
+        assert_eq!(is_upload_discarded(&mut c).await, state == BackupJobState::Failed);
+        finish_queued(&mut c, BackupJobState::Done, &Summary::default()).await;
         assert_eq!(live_snapshots(&mut c).await, [format!("n-202601{kept}-0200")]);
         assert_eq!(
             schedule::failures(&mut c.conn, JOB, 9).await.unwrap().len(),
@@ -392,4 +393,97 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
         expect: None,
     };
     assert!(matches!(c.run(delete).await, Err(Rejected::InUse { .. })));
+}
+
+/// Assigns the queued jobs, and ends them in `state`.
+async fn finish_queued(c: &mut Catalogue, state: BackupJobState, summary: &Summary) {
+    let dispatcher = &mut Dispatcher::default();
+    pass(c, dispatcher, &both(&[])).await;
+    for job in backup::running_jobs(&mut c.conn).await.unwrap() {
+        pass(c, dispatcher, &both(&[status(job.id, state, summary)])).await;
+    }
+}
+
+#[tokio::test]
+async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
+    let mut c = with_remote(attached().await).await;
+    let spec = StoredScheduleSpec {
+        cron: "0 2 * * *".into(),
+        target: Target::Volume("v1".into()),
+        retention: Retention {
+            last: 2,
+            ..Retention::default()
+        },
+        remote: Some("r".into()),
+    };
+    c.run(Action::CreateSchedule {
+        id: JOB,
+        name: "n".into(),
+        spec,
+    })
+    .await
+    .unwrap();
+    // The node reports b4 as damaged. Verifications find damage in b3, and fail for another reason in b2.
+    let owned = (1..=5_u8).map(|day| OwnedBackup {
+        name: format!("b{day}"),
+        snapshot_id: Uuid::from_u128(day.into()),
+        planned: day.into(),
+        is_damaged: day == 4,
+    });
+    let summary = Summary {
+        owned: owned.collect(),
+        ..Summary::default()
+    };
+    for (backup, found_damage) in summary.owned[1..].iter().zip([false, true]) {
+        let mut record = Record::default();
+        record.description.snapshot_id = backup.snapshot_id;
+        record.description.backup.name.clone_from(&backup.name);
+        c.run(Action::VerifyBackup(Box::new(new_job(
+            backup.snapshot_id,
+            record,
+        ))))
+        .await
+        .unwrap();
+        finish_queued(
+            &mut c,
+            BackupJobState::Failed,
+            &Summary {
+                found_damage,
+                ..Summary::default()
+            },
+        )
+        .await;
+    }
+    start_run(&mut c, "2026-01-01T02:00").await.unwrap();
+    finish_queued(&mut c, BackupJobState::Done, &summary).await;
+    assert_eq!(
+        backup::ready_jobs(&mut c.conn, "", 9).await.unwrap()[0]
+            .backup
+            .name,
+        "b3,b1"
+    );
+}
+
+#[tokio::test]
+async fn full_backup_fails_if_its_node_ignores_the_option() {
+    for is_full in [false, true] {
+        let mut c = with_remote(attached().await).await;
+        let new = NewSnapshot {
+            id: snap(1),
+            volume: "v1".into(),
+            name: "b".into(),
+        };
+        c.run(Action::CreateFullBackup(new_job(JOB, new))).await.unwrap();
+        row(c.run(ready(snap(1), 1, view())).await);
+        finish_queued(
+            &mut c,
+            BackupJobState::Done,
+            &Summary {
+                is_full,
+                ..Summary::default()
+            },
+        )
+        .await;
+        assert_eq!(job(&mut c, JOB).await.result.unwrap().error.is_none(), is_full);
+    }
 }

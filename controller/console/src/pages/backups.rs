@@ -202,6 +202,7 @@ fn backup_row(session: &Session, backup: &Backup) -> [Markup; 8] {
         widgets::time(&backup.created),
         html! {
             @if let Some(error) = &backup.error { (badge(&"error")) " " (widgets::sentence(error)) }
+            @if let Some(damage) = &backup.damage { (badge(&"error")) " " (widgets::sentence(damage)) }
             (widgets::properties(&backup.properties))
         },
         html! {

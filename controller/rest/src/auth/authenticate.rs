@@ -47,7 +47,7 @@ pub(super) enum Principal {
 pub(crate) struct Caller {
     #[serde(rename = "who")]
     pub(super) principal: Principal,
-    pub(super) origin: String,
+    pub(crate) origin: String,
 }
 
 impl Caller {
@@ -96,7 +96,7 @@ impl Caller {
         serde_json::from_slice(&header.value).ok()
     }
 
-    pub(super) fn of_headers(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn of_headers(headers: &HeaderMap) -> Option<Self> {
         serde_json::from_slice(headers.get(CALLER_HEADER)?.as_bytes()).ok()
     }
 }

@@ -36,16 +36,14 @@ pub(super) async fn get(
     PathParams(name): PathParams<String>,
     _: Params<NoParams>,
 ) -> HandlerResult {
-    show(&ctx, &name, StatusCode::OK).await
+    show(&ctx, &name, StatusCode::OK, None).await
 }
 
-async fn show(ctx: &Context, name: &str, code: StatusCode) -> HandlerResult {
+async fn show(ctx: &Context, name: &str, code: StatusCode, warning: Option<String>) -> HandlerResult {
     let row = remote::require(&mut ctx.read_view().await?, name).await?;
-    Ok(object(
-        code,
-        row.revision,
-        &status::backup::remote(&row, ctx.tenant()),
-    ))
+    let mut remote = status::backup::remote(&row, ctx.tenant());
+    remote.warning = warning;
+    Ok(object(code, row.revision, &remote))
 }
 
 /// Create a remote. The storage nodes test it first, and initialize it if it is empty.
@@ -60,8 +58,8 @@ pub(super) async fn create(
 ) -> HandlerResult {
     let name = request.name.clone();
     match remote::create(&ctx, request, options.into()).await? {
-        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
-        Done::Applied(outcome) => show(&ctx, &name, created(&outcome))
+        (Done::Planned(planned), _) => Ok(plan(planned.steps, planned.placement)),
+        (Done::Applied(outcome), warning) => show(&ctx, &name, created(&outcome), warning)
             .await
             .map_err(Failure::after_change),
     }
@@ -79,8 +77,8 @@ pub(super) async fn set(
     Body(request): Body<RemoteChange>,
 ) -> HandlerResult {
     match remote::change(&ctx, &name, request, expect, options.into()).await? {
-        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
-        Done::Applied(_) => show(&ctx, &name, StatusCode::OK)
+        (Done::Planned(planned), _) => Ok(plan(planned.steps, planned.placement)),
+        (Done::Applied(_), warning) => show(&ctx, &name, StatusCode::OK, warning)
             .await
             .map_err(Failure::after_change),
     }

@@ -217,10 +217,15 @@ fn retention(request: &ScheduleSpec) -> Result<Retention, Failure> {
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
     PathParams(name): PathParams<String>,
     Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
 ) -> HandlerResult {
+    let existing = schedule::named(ctx.read_view().await?.rows(), &name).await?;
+    if existing.is_some_and(|one| one.spec.target == Target::Catalogue) {
+        Requirement::role(Role::Admin).check(caller)?;
+    }
     let step = format!("delete schedule {name} and keep its snapshots");
     let action = Action::DeleteSchedule { name, expect };
     check_supported(&ctx, SCHEDULES, &action).await?;

@@ -6,7 +6,7 @@ use stor_api::objects::{Check, Page, Status, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::command::EvacuationMode;
 use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::snapshot;
+use stor_catalogue::{backup, snapshot};
 use stor_cluster::cluster::{Cluster, Context, Triage};
 use stor_cluster::operations::engine_rollout;
 use stor_cluster::placement::evacuation;
@@ -50,6 +50,7 @@ pub(super) async fn summarize(
     let snapshots =
         snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
     let schedules = super::schedules::summaries(view).await?;
+    let damaged_backups = backup::damaged(view.rows(), None).await?;
     let leaving = nodes.iter().filter_map(|node| {
         let lost = node.evacuation? == EvacuationMode::Lost;
         let node = node.name.clone();
@@ -82,6 +83,7 @@ pub(super) async fn summarize(
             .collect::<Vec<_>>(),
         snapshots: &snapshots,
         schedules: &schedules,
+        damaged_backups: &damaged_backups,
         observed,
         node_rows: &nodes,
         evacuation: &evacuation_steps,

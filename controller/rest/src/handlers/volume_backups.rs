@@ -4,9 +4,10 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Backup, BackupJob, BackupSpec, Page, RestoreSpec};
+use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreSpec};
 use stor_api::problem::Problem;
 use stor_backup::Query;
+use stor_catalogue::api_token::Role;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
@@ -14,6 +15,7 @@ use stor_cluster::operations::Options;
 use stor_cluster::operations::backup::{self, Address, Queued};
 use stor_cluster::status;
 
+use crate::auth::authorize::{Authorized, Requirement};
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams, flag};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, page, plan};
@@ -63,6 +65,14 @@ fn address<'a>((remote, volume, name): &'a BackupPath, tenant: Option<&'a str>) 
     }
 }
 
+/// Only an administrator can have the catalogue backed up, so no other role may undo that.
+fn require_admin_for_catalogue(volume: &str, caller: Authorized) -> Result<(), Failure> {
+    if volume == CATALOGUE_VOLUME {
+        Requirement::role(Role::Admin).check(caller)?;
+    }
+    Ok(())
+}
+
 fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
     match queued {
         Queued::Planned(planned) => plan(planned.steps, planned.placement),
@@ -95,10 +105,11 @@ pub(super) async fn list(
         after: list.after,
     };
     let listing = backup::list(&ctx, &remote, query).await?;
+    let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(&remote)).await?;
     let items = listing
         .entries
         .into_iter()
-        .map(|entry| status::backup::backup(&remote, entry));
+        .map(|entry| status::backup::backup(&remote, entry, &damaged));
     Ok(Json(Page {
         items: items.collect(),
         next: listing.next,
@@ -133,7 +144,8 @@ pub(super) async fn get(
     Params(params): Params<OwnerParams>,
 ) -> HandlerResult {
     let entry = backup::find(&ctx, address(&path, params.tenant.as_deref())).await?;
-    Ok(Json(status::backup::backup(&path.0, entry)).into_response())
+    let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(&path.0)).await?;
+    Ok(Json(status::backup::backup(&path.0, entry, &damaged)).into_response())
 }
 
 /// Start a job that deletes a backup, and the data that no other backup uses.
@@ -143,10 +155,12 @@ pub(super) async fn get(
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
 ) -> HandlerResult {
     let address = address(&path, params.tenant.as_deref());
+    require_admin_for_catalogue(address.volume, caller)?;
     Ok(respond(
         &ctx,
         backup::delete(&ctx, address, params.options()).await?,
@@ -238,12 +252,13 @@ pub(super) async fn job(
     responses((status = 200, body = BackupJob), (status = "default", body = Problem)))]
 pub(super) async fn cancel(
     Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
     PathParams(id): PathParams<String>,
     Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
-    let action = Action::CancelBackupJob {
-        id: require_job(&ctx, &id).await?.id,
-    };
+    let job = require_job(&ctx, &id).await?;
+    require_admin_for_catalogue(&job.backup.volume, caller)?;
+    let action = Action::CancelBackupJob { id: job.id };
     change(&ctx, options, action, format!("cancel backup job {id}"), |_| {
         show_job(&ctx, &id)
     })

@@ -17,13 +17,20 @@ pub struct BackupSpec {
     pub volume: String,
     /// Name of the snapshot and of the backup.
     pub name: String,
+    /// Read and upload all data, and take nothing from earlier backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
 }
 
 impl BackupSpec {
     /// A request to back up `volume@name`.
     pub fn new(volume: impl Into<String>, name: impl Into<String>) -> Self {
         let (volume, name) = (volume.into(), name.into());
-        Self { volume, name }
+        Self {
+            volume,
+            name,
+            full: false,
+        }
     }
 }
 
@@ -79,6 +86,9 @@ pub struct Backup {
     /// Why the backup's description cannot be read. Only `remote`, `volume`, `name` and `tenant` are set then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The damage that a verification or a restore by this cluster has found, until a verification succeeds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
 }
 
 /// What a backup job does.

@@ -112,4 +112,7 @@ pub struct Remote {
     pub created: String,
     /// Revision, for `If-Match`.
     pub revision: u64,
+    /// Only in the response to a request that has tested the remote: what the test could not confirm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -74,6 +75,8 @@ impl Attempt {
 
     /// Writes the first checkpoint. Returns `false` if the parent was deleted.
     pub(super) async fn begin(&mut self, parent: Option<ManifestName>) -> Result<bool> {
+        // Nothing has this name yet. Credentials that cannot delete fail here, before they upload what would stay.
+        self.volume.delete_manifest(self.name).await?;
         self.store_manifest(self.name, parent).await
     }
 
@@ -168,6 +171,7 @@ impl Attempt {
 
     async fn apply(&mut self, page: &mut Page, offset: u64, content: Content) -> Result<()> {
         self.read_bytes += chunk_length(offset, self.manifest.size) as u64;
+        self.volume.progress().read.store(self.read_bytes, Relaxed);
         let (id, blob) = match content {
             Content::Unchanged => return Ok(()),
             Content::Zeroes => {

@@ -17,9 +17,10 @@ use crate::error::{Error, ErrorKind, Result, best_effort, blocking, unless_damag
 use crate::format::manifest::Manifest;
 use crate::format::names::{ManifestName, Role};
 use crate::format::{CHUNK_SIZE, records};
+use crate::index;
 use crate::record::{Description, Record};
 use crate::store::Mode;
-use crate::volume::Volume;
+use crate::volume::{DAMAGE, Volume, list_records};
 
 /// Number of parents that may turn out deleted or unreadable before a backup does without one.
 const MAX_PARENTS: usize = 4;
@@ -49,7 +50,7 @@ pub(crate) async fn run(
 ) -> Result<Record> {
     records::check_description(description)?;
     volume.progress().start(description.size_bytes);
-    let mut has_garbage = false;
+    let (mut has_garbage, mut written) = (false, None);
     if volume.record(&description.backup).await?.is_none() {
         let mut attempt = start(&volume, description, &source, tuning).await?;
         let mut result = attempt.run().await;
@@ -68,16 +69,20 @@ pub(crate) async fn run(
             if !matches!(volume.record(&description.backup).await, Ok(Some(_))) {
                 // A concurrent deletion has missed the packs that were uploaded after it.
                 if matches!(volume.has_manifest(attempt.name).await, Ok(false)) {
-                    best_effort("collect garbage", collect(&volume).await);
+                    best_effort(
+                        "collect garbage",
+                        collect(&volume, &description.backup.volume).await,
+                    );
                 }
                 return Err(error);
             }
             has_garbage = true;
         } else {
             write_record(&volume, description, &attempt).await?;
+            written = Some(attempt.name);
         }
     }
-    conclude(&volume, description, has_garbage).await
+    conclude(&volume, description, written, has_garbage).await
 }
 
 fn empty_manifest(description: &Description) -> Manifest {
@@ -104,12 +109,16 @@ async fn start(
             .into_iter()
             .map(|(name, _)| name)
             .collect();
-        names.retain(|name| !rejected.contains(name));
+        names.retain(|name| {
+            !rejected.contains(name) && (!description.full || name.snapshot == description.snapshot_id)
+        });
         let (snapshot, shared) = (description.snapshot_id, Arc::clone(source));
         let Some(name) = blocking(move || Ok(choose_parent(names, snapshot, &*shared))).await? else {
             break;
         };
-        if let Some(parent) = unless_damaged(volume.read_manifest(name).await)?.flatten() {
+        let parent = unless_damaged(volume.read_manifest(name).await)?.flatten();
+        // A full backup resumes only an attempt that had no base either.
+        if let Some(parent) = parent.filter(|parent| !description.full || parent.base.is_nil()) {
             let (description, shared) = (description.clone(), Arc::clone(source));
             let manifest = blocking(move || Ok(inherit(parent, name.role, &description, &*shared))).await?;
             let mut attempt = Attempt::new(volume, source, tuning, manifest);
@@ -174,8 +183,20 @@ fn inherit(parent: Manifest, role: Role, description: &Description, source: &dyn
 }
 
 async fn write_record(volume: &Volume, description: &Description, attempt: &Attempt) -> Result<()> {
+    // The index comes first, so that it names every complete backup. It also learns what release 0.2.0 wrote.
+    let listed = list_records(&volume.store, &description.backup.volume).await?;
+    let mut keys: Vec<String> = listed
+        .iter()
+        .chain([&description.backup])
+        .map(records::key)
+        .collect();
+    keys.extend(attempt.damaged.iter().map(|pack| volume.key(DAMAGE, pack)));
+    index::update(&volume.store, volume.id, keys, Vec::new()).await?;
     let record = Record {
-        description: description.clone(),
+        description: Description {
+            full: false,
+            ..description.clone()
+        },
         manifest: attempt.name.to_string(),
         finished: format!("{:.0}", jiff::Timestamp::now()),
         data_bytes: attempt.manifest.data_bytes(),
@@ -198,8 +219,14 @@ async fn write_record(volume: &Volume, description: &Description, attempt: &Atte
     }
 }
 
-/// Returns the record that has the backup's name, and removes what other attempts left behind.
-async fn conclude(volume: &Volume, description: &Description, has_garbage: bool) -> Result<Record> {
+/// Returns the record that has the backup's name, and removes what other attempts left behind. `written` is the
+/// manifest for which this run has tried to write a record.
+async fn conclude(
+    volume: &Volume,
+    description: &Description,
+    written: Option<ManifestName>,
+    mut has_garbage: bool,
+) -> Result<Record> {
     let backup = &description.backup;
     let deleted = || Error::unavailable(format!("backup {backup} was deleted while it was being made"));
     // Listing first ensures that no manifest of a later record is deleted.
@@ -208,16 +235,33 @@ async fn conclude(volume: &Volume, description: &Description, has_garbage: bool)
     let name = records::manifest_of(&record)?;
     let is_same = record.description.snapshot_id == description.snapshot_id;
     if is_same && record.description.volume_id == volume.id && !volume.has_manifest(name).await? {
+        // The manifest of an older record may only be out of reach.
+        if written != Some(name) {
+            return Err(
+                Error::damaged(format!("backup {backup} exists, but its manifest is missing"))
+                    .with_remedy("back up the volume under a new name"),
+            );
+        }
         volume.store.delete(&records::key(backup)).await?;
         return Err(deleted());
     }
     let tidy = async {
         let backups = [(backup.clone(), description.snapshot_id)];
+        // The backups of a volume run one at a time, so these checkpoints are from failed ones.
+        for (other, _) in &listed {
+            if written == Some(name)
+                && matches!(other.role, Role::Checkpoint(_))
+                && other.snapshot < name.snapshot
+            {
+                volume.delete_manifest(*other).await?;
+                has_garbage = true;
+            }
+        }
         let has_expired = listed
             .iter()
             .any(|(name, is_expired)| *is_expired && name.role != Role::Complete);
         if delete_manifests(volume, &listed, &backups, Some(name)).await? || has_garbage || has_expired {
-            collect(volume).await?;
+            collect(volume, &backup.volume).await?;
         }
         Ok(())
     };

@@ -25,11 +25,9 @@ impl Attempt {
     /// Completes the manifest. Fails with `Damaged` if the parent is unusable.
     pub(super) async fn run(&mut self) -> Result<()> {
         self.damaged = self.volume.damage().await?;
-        for pack in self.missing_packs().await? {
-            if self.damaged.insert(pack) {
-                self.volume.mark_damaged(pack).await?;
-            }
-        }
+        let missing = &self.missing_packs().await? - &self.damaged;
+        self.volume.mark_damaged(&missing).await?;
+        self.damaged.extend(missing);
         self.retired.clone_from(&self.damaged);
         self.store_changes().await?;
         if self
@@ -50,11 +48,10 @@ impl Attempt {
     }
 
     /// Returns the referenced packs that do not exist or have the wrong size.
-    async fn missing_packs(&self) -> Result<Vec<PackId>> {
-        let stored = self.volume.packs().await?;
-        let packs = self.manifest.live_packs();
-        let missing = packs.filter(|(pack, used)| stored.binary_search(&(*pack, used.size.into())).is_err());
-        Ok(missing.map(|(pack, _)| pack).collect())
+    async fn missing_packs(&self) -> Result<BTreeSet<PackId>> {
+        self.volume
+            .missing_packs(&self.manifest, &self.volume.packs().await?)
+            .await
     }
 
     /// Returns the offsets of the pages that may refer to a retired pack.
@@ -95,9 +92,9 @@ impl Attempt {
             return Ok(Page::default());
         };
         let read = self.volume.read_page(start, *reference, false).await?;
-        for pack in read.damaged {
-            self.volume.mark_damaged(pack).await?;
-        }
+        self.volume
+            .mark_damaged(&BTreeSet::from_iter(read.damaged))
+            .await?;
         read.page
             .ok_or_else(|| Error::damaged(format!("the parent's map page at offset {start} is damaged")))
     }

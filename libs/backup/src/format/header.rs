@@ -1,7 +1,8 @@
-//! The repository file: the format version and the wrapped master key.
+//! The repository file: the format version, the ID and the wrapped master key.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::keys::{self, Keys};
 use super::{from_hex, to_hex};
@@ -20,6 +21,9 @@ const MAX_ITERATIONS: u32 = 16;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     format: u64,
+    /// Nil in a repository that release 0.2.0 initialized.
+    #[serde(default)]
+    pub(crate) id: Uuid,
     encryption: Option<Encryption>,
 }
 
@@ -51,9 +55,10 @@ impl Encryption {
 
 impl Header {
     /// Returns the file and the keys for a new repository.
-    pub(crate) fn generate(passphrase: Option<&Secret>) -> Result<(Vec<u8>, Keys)> {
+    pub(crate) fn generate(id: Uuid, passphrase: Option<&Secret>) -> Result<(Vec<u8>, Keys)> {
         let mut header = Self {
             format: FORMAT,
+            id,
             encryption: None,
         };
         let mut keys = Keys::Plain;

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use rustix::fs::OFlags;
 use uuid::Uuid;
 
-use super::{Backend, Mode, Object, Part, REPOSITORY_FILE, too_large};
+use super::{Backend, Mode, Object, ObjectPage, Part, REPOSITORY_FILE, too_large};
 use crate::error::{Error, ErrorKind, Result, blocking};
 
 /// Holds files while they are written.
@@ -281,17 +281,35 @@ impl Backend for Directory {
     fn list<'a>(
         &'a self,
         directory: &'a str,
-        after: &'a str,
+        token: Option<String>,
         limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Object>>> {
-        let after = after.to_owned();
+    ) -> BoxFuture<'a, Result<ObjectPage>> {
+        let after = token.unwrap_or_default();
         self.run("list", directory, move |this, path| {
             let mut found = Vec::new();
             walk(path, "", &after, limit, &mut found)?;
             if found.is_empty() {
                 this.check_mounted(path)?;
             }
-            Ok(found)
+            let next = found
+                .last()
+                .filter(|_| found.len() >= limit)
+                .map(|last| last.name.clone());
+            Ok(ObjectPage { objects: found, next })
+        })
+    }
+
+    fn directories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        self.run("list", directory, |this, path| {
+            this.check_mounted(path)?;
+            let mut names = Vec::new();
+            for entry in present(fs::read_dir(path))?.into_iter().flatten() {
+                let Some(entry) = present(entry)? else { break };
+                if present(entry.file_type())?.is_some_and(|kind| kind.is_dir()) {
+                    names.extend(entry.file_name().into_string());
+                }
+            }
+            Ok(names)
         })
     }
 

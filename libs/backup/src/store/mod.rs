@@ -1,7 +1,9 @@
 //! Object storage: the requests that a repository needs, each with a deadline.
 
 mod directory;
+mod http;
 mod s3;
+mod tls;
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -60,6 +62,15 @@ impl Object {
     }
 }
 
+/// The response to one listing request.
+#[derive(Debug, Default)]
+pub(crate) struct ObjectPage {
+    /// In any order. A page may be short or empty without being the last.
+    pub(crate) objects: Vec<Object>,
+    /// The token that continues the listing.
+    pub(crate) next: Option<String>,
+}
+
 /// The part of an object to read.
 #[derive(Clone, Debug)]
 pub(crate) enum Part {
@@ -76,20 +87,22 @@ pub(crate) enum Mode {
     Create,
 }
 
-/// A storage service. Writes are atomic and durable, and later reads and listings see them.
+/// A storage service. Writes are atomic and durable, and later reads see them. A listing may omit objects.
 pub(crate) trait Backend: Debug + Send + Sync {
     fn put<'a>(&'a self, key: &'a str, data: Vec<Bytes>, mode: Mode) -> BoxFuture<'a, Result<()>>;
     fn get<'a>(&'a self, key: &'a str, part: Part) -> BoxFuture<'a, Result<Option<Bytes>>>;
     fn exists<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>>;
     /// Succeeds if the object does not exist.
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>>;
-    /// Returns the first `limit` objects below `directory` whose names sort after `after`.
+    /// Returns up to `limit` objects below `directory`. `token` is the `next` of the previous page.
     fn list<'a>(
         &'a self,
         directory: &'a str,
-        after: &'a str,
+        token: Option<String>,
         limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Object>>>;
+    ) -> BoxFuture<'a, Result<ObjectPage>>;
+    /// Returns the names of the directories in `directory`, in any order.
+    fn directories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
     /// The number of objects that one listing request should ask for.
     fn page_size(&self) -> usize;
 }
@@ -143,24 +156,46 @@ impl Store {
         self.request(self.backend.delete(key)).await
     }
 
-    pub(crate) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Object>> {
-        self.request(self.backend.list(directory, after, limit)).await
+    pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>> {
+        self.request(self.backend.directories(directory)).await
     }
 
-    /// Lists a whole directory, and returns the objects that `parse` accepts.
-    pub(crate) async fn list_all<T>(
+    /// Returns the name of any object below `directory`.
+    pub(crate) async fn any_object(&self, directory: &str) -> Result<Option<String>> {
+        Ok(self
+            .list(directory, 1, |object| Some(object.name.clone()))
+            .await?
+            .pop())
+    }
+
+    /// Lists a whole directory, and returns the objects that `parse` accepts in ascending order.
+    pub(crate) async fn list_all<T: Ord>(
         &self,
         directory: &str,
         parse: impl Fn(&Object) -> Option<T>,
     ) -> Result<Vec<T>> {
+        let mut found = self.list(directory, usize::MAX, parse).await?;
+        found.sort_unstable();
+        found.dedup();
+        Ok(found)
+    }
+
+    async fn list<T>(
+        &self,
+        directory: &str,
+        wanted: usize,
+        parse: impl Fn(&Object) -> Option<T>,
+    ) -> Result<Vec<T>> {
         let page_size = self.backend.page_size();
-        let (mut found, mut after) = (Vec::new(), String::new());
+        let (mut found, mut token) = (Vec::new(), None);
         for _ in 0..MAX_OBJECTS / page_size {
-            let mut page = self.list(directory, &after, page_size).await?;
-            found.extend(page.iter().filter_map(&parse));
-            match page.pop() {
-                Some(last) if page.len() + 1 == page_size => after = last.name,
-                _ => return Ok(found),
+            let page = self
+                .request(self.backend.list(directory, token, page_size.min(wanted)))
+                .await?;
+            found.extend(page.objects.iter().filter_map(&parse));
+            token = page.next;
+            if token.is_none() || found.len() >= wanted {
+                return Ok(found);
             }
         }
         Err(Error::invalid(format!(

@@ -1,27 +1,29 @@
 //! An S3 bucket as an object store. Nothing is taken from the environment, and no redirect is followed.
 
 use std::error::Error as StdError;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::client::{HttpClient, HttpConnector, HttpError};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::client::HttpError;
+use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientConfigKey, ClientOptions, GetOptions, ObjectStore as _, ObjectStoreExt as _,
-    PutMode, PutPayload, RetryConfig,
+    BackoffConfig, GetOptions, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
 };
 
-use super::{Backend, Mode, Object, Part, Patience, too_large};
+use super::http::Connector;
+use super::{Backend, Mode, Object, ObjectPage, Part, Patience, tls, too_large};
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::{Credentials, Settings};
 
 const CERTIFICATE_REMEDY: &str =
     "install the package ca-certificates, or give the remote the CA certificate of the endpoint";
 
-/// The error codes that are reported. The rest of a response is dropped, because it can repeat a credential.
+/// The error codes that are explained. Only the code of a response is reported: the rest can repeat a credential.
 const CODES: &[(&str, ErrorKind, &str)] = &[
     (
         "NoSuchBucket",
@@ -77,47 +79,23 @@ const CODES: &[(&str, ErrorKind, &str)] = &[
         ErrorKind::Unavailable,
         "the service is throttling requests",
     ),
+    ("BadDigest", ErrorKind::Unavailable, "the upload was corrupted"),
+    (
+        "XAmzContentChecksumMismatch",
+        ErrorKind::Unavailable,
+        "the upload was corrupted",
+    ),
     ("RequestTimeout", ErrorKind::Unavailable, "the request timed out"),
 ];
 
-#[derive(Debug)]
-struct Connector {
-    patience: Patience,
-    /// `None` selects the system's roots.
-    roots: Option<Vec<reqwest::Certificate>>,
-}
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // reqwest panics without a default provider. An error means that one is installed already.
-        #[expect(deprecated, reason = "all crates use the ring provider")]
-        drop(rustls::crypto::ring::default_provider().install_default());
-        let (connect, request) = match self.patience {
-            Patience::Interactive => (3, 6),
-            Patience::Background => (10, 200),
-        };
-        let allow_http = options.get_config_value(&ClientConfigKey::AllowHttp);
-        let mut builder = reqwest::Client::builder()
-            .https_only(allow_http.as_deref() != Some("true"))
-            .http1_only()
-            .connect_timeout(Duration::from_secs(connect))
-            .timeout(Duration::from_secs(request))
-            .redirect(reqwest::redirect::Policy::none())
-            .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
-            .no_proxy();
-        if let Some(roots) = &self.roots {
-            builder = builder.tls_certs_only(roots.clone());
-        }
-        let client = builder.build().map_err(|error| object_store::Error::Generic {
-            store: "S3",
-            source: error.into(),
-        })?;
-        Ok(HttpClient::new(client))
-    }
-}
-
 pub(super) struct S3 {
     client: AmazonS3,
+    /// Builds `without_checksums`.
+    builder: AmazonS3Builder,
+    /// The client for uploads, once the service has accepted one only without a checksum.
+    without_checksums: OnceLock<AmazonS3>,
+    /// The texts that no error may contain.
+    secrets: Vec<String>,
     bucket: String,
     /// Empty, or ends with a slash.
     prefix: String,
@@ -163,13 +141,12 @@ impl S3 {
             .endpoint
             .as_ref()
             .is_some_and(|url| url.starts_with("http://"));
-        let roots = match &settings.ca_certificates {
-            Some(pem) => Some(
-                reqwest::Certificate::from_pem_bundle(pem.as_bytes())
-                    .map_err(|_| Error::invalid("the CA certificates are not in PEM format"))?,
-            ),
-            None => is_http.then(Vec::new),
-        };
+        let invalid = || Error::invalid("the CA certificates are not in PEM format");
+        let tls = settings
+            .ca_certificates
+            .as_deref()
+            .map(|pem| tls::trusting(pem).ok_or_else(invalid))
+            .transpose()?;
         let (max_retries, seconds) = match patience {
             Patience::Interactive => (2, 3),
             Patience::Background => (10, 60),
@@ -177,10 +154,10 @@ impl S3 {
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&bucket)
             .with_allow_http(is_http)
-            // TLS protects the payload already, so it is not hashed again.
+            // TLS protects the payload already, so it is not signed.
             .with_unsigned_payload(!is_http)
             .with_disable_bulk_delete(true)
-            .with_http_connector(Connector { patience, roots })
+            .with_http_connector(Connector { patience, is_http, tls })
             .with_retry(RetryConfig {
                 backoff: BackoffConfig::default(),
                 max_retries,
@@ -192,6 +169,7 @@ impl S3 {
         if let Some(region) = &settings.region {
             builder = builder.with_region(region);
         }
+        let mut secrets = Vec::new();
         match &settings.credentials {
             Some(Credentials::AccessKey {
                 id,
@@ -201,6 +179,12 @@ impl S3 {
                 builder = builder
                     .with_access_key_id(&id.0)
                     .with_secret_access_key(&secret.0);
+                secrets.extend(
+                    [id, secret]
+                        .into_iter()
+                        .chain(session_token)
+                        .map(|text| text.0.clone()),
+                );
                 if let Some(token) = session_token {
                     builder = builder.with_token(&token.0);
                 }
@@ -209,13 +193,18 @@ impl S3 {
             Some(Credentials::Instance) => {}
             None => return Err(Error::invalid("an S3 URL needs credentials")),
         }
-        let client = builder.build().map_err(|error| {
+        // A bucket with Object Lock rejects uploads without a checksum.
+        let client = builder.clone().with_checksum_algorithm(Checksum::SHA256).build();
+        let client = client.map_err(|error| {
             Error::invalid(format!("cannot set up TLS: {}", root_cause(&error)))
                 .with_remedy(CERTIFICATE_REMEDY)
         })?;
         let prefix = prefix.iter().flat_map(|segment| [segment, "/"]).collect();
         Ok(Self {
             client,
+            builder,
+            without_checksums: OnceLock::new(),
+            secrets,
             bucket,
             prefix,
         })
@@ -224,6 +213,35 @@ impl S3 {
     fn path(&self, key: &str) -> Result<Path> {
         Path::parse(format!("{}{key}", self.prefix))
             .map_err(|_| Error::invalid(format!("invalid key {key:?}")))
+    }
+
+    /// Uploads with a checksum, unless the service turns out not to know that header.
+    async fn upload(&self, path: &Path, payload: &PutPayload, mode: PutMode) -> object_store::Result<()> {
+        let plain = self.without_checksums.get();
+        let put = plain
+            .unwrap_or(&self.client)
+            .put_opts(path, payload.clone(), mode.clone().into());
+        let Err(error) = put.await else { return Ok(()) };
+        let is_explained = CODES.iter().any(|(code, ..)| has_code(&error, code));
+        if plain.is_some() || is_explained || !matches!(status(&error), Some(400 | 501)) {
+            return Err(error);
+        }
+        let plain = self.builder.clone().build()?;
+        match plain.put_opts(path, payload.clone(), mode.into()).await {
+            Ok(_) => drop(self.without_checksums.set(plain)),
+            // This may only say that the checksum is required.
+            Err(second) if status(&second) == Some(400) => return Err(error),
+            Err(second) => return Err(second),
+        }
+        Ok(())
+    }
+
+    /// Returns the error code of a response, if it is safe to show.
+    fn code(&self, error: &object_store::Error) -> Option<String> {
+        let text = error.to_string();
+        let (code, _) = text.split_once("<Code>")?.1.split_once("</Code>")?;
+        let is_word = (1..=64).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        (is_word && !self.secrets.iter().any(|secret| code.contains(secret))).then(|| code.to_owned())
     }
 
     fn classify(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
@@ -243,6 +261,13 @@ impl S3 {
                 failed(ErrorKind::Unavailable, &cause)
             };
         }
+        if error.to_string().contains("non-partial response") {
+            return failed(
+                ErrorKind::Invalid,
+                "the service ignores range requests, which restores need",
+            )
+            .with_remedy("use a service or proxy that supports the Range header");
+        }
         let status = status(error).or_else(|| error.to_string().contains("Received redirect").then_some(301));
         let (kind, reason) = match status {
             Some(300..=399) => (
@@ -257,7 +282,14 @@ impl S3 {
             Some(_) => (ErrorKind::Invalid, "the service rejected the request"),
             None => return failed(ErrorKind::Unavailable, "the response is not a valid S3 response"),
         };
-        failed(kind, &format!("{reason} (HTTP {})", status.unwrap_or_default()))
+        let code = self
+            .code(error)
+            .map(|code| format!(", {code}"))
+            .unwrap_or_default();
+        failed(
+            kind,
+            &format!("{reason} (HTTP {}{code})", status.unwrap_or_default()),
+        )
     }
 }
 
@@ -272,18 +304,16 @@ impl Backend for S3 {
                 if self.exists(key).await? {
                     return Err(exists());
                 }
-                match self
-                    .client
-                    .put_opts(&path, payload.clone(), PutMode::Create.into())
-                    .await
-                {
-                    Ok(_) => return Ok(()),
+                match self.upload(&path, &payload, PutMode::Create).await {
+                    Ok(()) => return Ok(()),
                     Err(error) if status(&error) == Some(501) || has_code(&error, "NotImplemented") => {}
                     Err(error) if matches!(status(&error), Some(304 | 412)) => return Err(exists()),
                     Err(error) => return Err(failed(error)),
                 }
             }
-            self.client.put(&path, payload).await.map(drop).map_err(failed)
+            self.upload(&path, &payload, PutMode::Overwrite)
+                .await
+                .map_err(failed)
         })
     }
 
@@ -340,33 +370,46 @@ impl Backend for S3 {
     fn list<'a>(
         &'a self,
         directory: &'a str,
-        after: &'a str,
+        token: Option<String>,
         limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Object>>> {
+    ) -> BoxFuture<'a, Result<ObjectPage>> {
         Box::pin(async move {
-            let path = self.path(directory)?;
-            let mut objects = if after.is_empty() {
-                self.client.list(Some(&path))
-            } else {
-                self.client
-                    .list_with_offset(Some(&path), &self.path(&format!("{directory}/{after}"))?)
+            let prefix = format!("{}/", self.path(directory)?);
+            // Only the service's own token continues a listing, because not every service sorts its keys.
+            let options = PaginatedListOptions {
+                page_token: token,
+                max_keys: Some(limit),
+                ..PaginatedListOptions::default()
             };
-            let (prefix, mut found) = (format!("{path}/"), Vec::new());
-            while found.len() < limit
-                && let Some(object) = objects.next().await
-            {
-                let object = object.map_err(|error| self.classify("list", directory, &error))?;
-                if let Some(name) = object.location.as_ref().strip_prefix(&prefix)
-                    && name > after
-                {
-                    found.push(Object {
-                        name: name.to_owned(),
-                        size: object.size,
-                        modified: object.last_modified.into(),
-                    });
-                }
-            }
-            Ok(found)
+            let page = self.client.list_paginated(Some(&prefix), options).await;
+            let page = page.map_err(|error| self.classify("list", directory, &error))?;
+            let objects = page.result.objects.into_iter().filter_map(|object| {
+                Some(Object {
+                    name: object.location.as_ref().strip_prefix(&prefix)?.to_owned(),
+                    size: object.size,
+                    modified: object.last_modified.into(),
+                })
+            });
+            Ok(ObjectPage {
+                objects: objects.collect(),
+                next: page.page_token.filter(|token| !token.is_empty()),
+            })
+        })
+    }
+
+    fn directories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move {
+            let listed = self
+                .client
+                .list_with_delimiter(Some(&self.path(directory)?))
+                .await;
+            let listed = listed.map_err(|error| self.classify("list", directory, &error))?;
+            Ok(listed
+                .common_prefixes
+                .iter()
+                .filter_map(Path::filename)
+                .map(str::to_owned)
+                .collect())
         })
     }
 

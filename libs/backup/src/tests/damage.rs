@@ -8,7 +8,8 @@ use uuid::Uuid;
 use super::harness::{Disk, Image, MIB, Snapshot, Target, files, flip_byte};
 use crate::backup::Tuning;
 use crate::format::CHUNK_SIZE;
-use crate::{ErrorKind, Query};
+use crate::job::{Deletion, Summary};
+use crate::{ErrorKind, Query, Run};
 
 async fn backed_up(passphrase: Option<&str>) -> (Target, Snapshot) {
     let target = Target::new(passphrase).await;
@@ -147,7 +148,8 @@ async fn encrypted_repository_has_no_plaintext_and_detects_a_change_in_any_objec
                 "{path:?}"
             );
         }
-        if !path.ends_with("stor-repository.json") {
+        // The index holds only keys, and no restore reads it.
+        if !path.ends_with("stor-repository.json") && !path.ends_with("index.json") {
             flip_byte(&path, bytes.len() / 2);
             let error = snapshot.verify(&target.repository).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Damaged, "{path:?}");
@@ -186,4 +188,80 @@ async fn objects_cannot_replace_each_other() {
         first.delete(&target.repository).await.unwrap();
         target.assert_empty();
     }
+}
+
+#[tokio::test]
+async fn prune_keeps_the_last_good_backup() {
+    for fault in ["record", "manifest", "pack", "chunk", "none"] {
+        let (target, progress) = (Target::new(None).await, Arc::default());
+        let repository = &target.omitting(&["damage/"]);
+        let first = Snapshot::first(Image::new(MIB).write(1, 0..2));
+        let second = first.next(|image| image.write(2, 0..2));
+        let mut records = Vec::new();
+        for (planned, snapshot) in [(1, &first), (2, &second)] {
+            let mut description = snapshot.description();
+            description.run = Some(Run {
+                schedule_id: Uuid::nil(),
+                schedule: "n".to_owned(),
+                planned,
+            });
+            records.push(
+                repository
+                    .backup(&description, Arc::new(snapshot.clone()), &progress)
+                    .await
+                    .unwrap(),
+            );
+        }
+        match fault {
+            "record" => fs::remove_file(target.root.join("backups/db/s2.json")).unwrap(),
+            "manifest" => fs::remove_file(&target.objects("manifests")[1]).unwrap(),
+            "pack" => fs::remove_file(&target.objects("packs")[2]).unwrap(),
+            "chunk" => {
+                flip_byte(&target.objects("packs")[2], 9);
+                second.verify(repository).await.unwrap_err();
+            }
+            _ => {}
+        }
+        let owned = Summary::of(repository, &records[1], &progress)
+            .await
+            .unwrap()
+            .owned;
+        let good = owned.iter().filter(|backup| !backup.is_damaged).count();
+        let prune = Deletion {
+            run: records[1].description.run.clone(),
+            only_unfinished: false,
+            ..Deletion::of_unfinished(&first.description())
+        };
+        let is_pruned = prune.perform(repository, &progress).await.is_ok();
+        assert_eq!(
+            (good, is_pruned),
+            if fault == "none" { (2, true) } else { (1, false) },
+            "{fault}"
+        );
+        if is_pruned { second } else { first }
+            .assert_restores(repository)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn full_backup_does_not_depend_on_the_change_map() {
+    let (target, first) = backed_up(None).await;
+    let mut second = first.next(|image| image.write(2, [3]));
+    // The change map misses the write.
+    second.bases.insert(Uuid::from_u128(1), second.image.clone());
+    let (mut description, progress) = (second.description(), Arc::default());
+    description.full = true;
+    let record = target
+        .repository
+        .backup(&description, Arc::new(second.clone()), &progress)
+        .await
+        .unwrap();
+    let counted = Summary::so_far(&progress);
+    assert_eq!(
+        (counted.read_bytes, counted.uploaded_bytes),
+        (12 * CHUNK_SIZE, record.uploaded_bytes)
+    );
+    first.delete(&target.repository).await.unwrap();
+    second.assert_restores(&target.repository).await;
 }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::error::{Error, Result};
 use crate::format::{CHUNK_BYTES, CHUNK_SIZE, chunk_length};
-use crate::store::{Backend, Mode, Object, Part};
+use crate::store::{Backend, Mode, ObjectPage, Part};
 use crate::{BackupName, Description, Patience, Record, Repository, Secret, Settings, Sink, Source};
 
 pub(crate) const MIB: u64 = 1 << 20;
@@ -280,6 +280,17 @@ impl Target {
         files(&self.root.join(format!("volumes/{VOLUME}/{kind}")))
     }
 
+    /// Returns the repository with listings that omit the keys that contain one of `texts`.
+    pub(crate) fn omitting(&self, texts: &[&str]) -> Repository {
+        let (repository, hooked) = self.failing_from(usize::MAX);
+        hooked
+            .unlisted
+            .lock()
+            .unwrap()
+            .extend(texts.iter().map(|text| (*text).to_owned()));
+        repository
+    }
+
     pub(crate) fn assert_empty(&self) {
         assert_eq!(files(&self.root), [self.root.join("stor-repository.json")]);
     }
@@ -296,6 +307,7 @@ impl Target {
             requests: AtomicUsize::new(0),
             downloaded: AtomicU64::new(0),
             writing: Arc::default(),
+            unlisted: Mutex::default(),
         });
         repository.store.backend = Arc::<Hooked>::clone(&hooked);
         (repository, hooked)
@@ -321,6 +333,8 @@ pub(crate) struct Hooked {
     pub(crate) requests: AtomicUsize,
     pub(crate) downloaded: AtomicU64,
     writing: Arc<RwLock<()>>,
+    /// Listings omit the keys that contain one of these texts.
+    pub(crate) unlisted: Mutex<Vec<String>>,
 }
 
 impl std::fmt::Debug for Hooked {
@@ -381,12 +395,29 @@ impl Backend for Hooked {
     fn list<'a>(
         &'a self,
         directory: &'a str,
-        after: &'a str,
+        token: Option<String>,
         limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Object>>> {
+    ) -> BoxFuture<'a, Result<ObjectPage>> {
         Box::pin(async move {
             self.before("list", directory).await?;
-            self.inner.list(directory, after, limit).await
+            // Like a service that encrypts its keys, this one lists them in an order of its own.
+            let position = |name: &str| blake3::hash(name.as_bytes()).to_string();
+            let mut objects = self.inner.list(directory, None, usize::MAX).await?.objects;
+            objects.retain(|object| Some(position(&object.name)) > token);
+            objects.sort_by_cached_key(|object| position(&object.name));
+            let next = objects.get(limit).map(|_| position(&objects[limit - 1].name));
+            objects.truncate(limit);
+            for text in self.unlisted.lock().unwrap().iter() {
+                objects.retain(|object| !format!("{directory}/{}", object.name).contains(text));
+            }
+            Ok(ObjectPage { objects, next })
+        })
+    }
+
+    fn directories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move {
+            self.before("list", directory).await?;
+            self.inner.directories(directory).await
         })
     }
 

@@ -4,6 +4,7 @@ mod concurrency;
 mod cost;
 mod damage;
 pub(crate) mod harness;
+mod listings;
 mod model;
 mod parsers;
 mod repository;

@@ -10,7 +10,7 @@ use crate::ErrorKind;
 use crate::format::names::PackId;
 use crate::format::{CHUNK_SIZE, PAGE_SPAN};
 
-struct Random(blake3::OutputReader);
+pub(super) struct Random(pub(super) blake3::OutputReader);
 
 impl Random {
     fn below(&mut self, limit: u64) -> u64 {
@@ -19,7 +19,7 @@ impl Random {
         u64::from_le_bytes(bytes) % limit
     }
 
-    fn index(&mut self, limit: usize) -> usize {
+    pub(super) fn index(&mut self, limit: usize) -> usize {
         usize::try_from(self.below(limit as u64)).unwrap()
     }
 

@@ -264,3 +264,54 @@ async fn listing_is_filtered_and_paged() {
     }
     check_listing(&target.repository).await;
 }
+
+#[tokio::test]
+async fn probe_requires_what_a_restore_needs_and_reports_what_a_backup_lacks() {
+    for (denied, can_restore) in [
+        ("put", true),
+        ("delete", true),
+        ("list", false),
+        ("get volumes/", false),
+    ] {
+        let target = Target::new(None).await;
+        assert!(target.repository.probe().await.unwrap().is_none());
+        target.omitting(&["/"]).probe().await.unwrap_err();
+        target.assert_empty();
+        let first = Snapshot::first(Image::new(MIB).write(1, [0]));
+        first.back_up(&target.repository).await.unwrap();
+        let (repository, _) = target.hooked(move |_, request| {
+            let error = request
+                .starts_with(denied)
+                .then(|| Error::new(ErrorKind::Denied, "refused"));
+            Box::pin(async { error.map_or(Ok(()), Err) })
+        });
+        let warns = repository.probe().await.ok().map(|error| error.is_some());
+        assert_eq!(warns, can_restore.then_some(true), "{denied}");
+        let before = target.objects("");
+        first
+            .next(|image| image.write(2, [1]))
+            .back_up(&repository)
+            .await
+            .unwrap_err();
+        assert_eq!(target.objects(""), before, "{denied}");
+    }
+}
+
+#[tokio::test]
+async fn next_backup_removes_the_upload_of_a_failed_one() {
+    let target = Target::new(None).await;
+    let first = Snapshot::first(Image::new(8 * MIB).write(1, 0..128));
+    let (failing, hooked) = target.failing_from(20);
+    first.back_up(&failing).await.unwrap_err();
+    hooked.settle().await;
+    assert_ne!(target.objects("packs").len(), 0);
+    first
+        .next(|_| Image::new(8 * MIB))
+        .back_up(&target.repository)
+        .await
+        .unwrap();
+    assert_eq!(
+        (target.objects("packs").len(), target.objects("manifests").len()),
+        (0, 1)
+    );
+}

@@ -1,6 +1,6 @@
 //! The S3 backend, against MinIO and against scripted servers on loopback.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use stor_test_support::minio::Minio;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use super::harness::{Image, MIB, Snapshot, VOLUME, files};
 use super::repository::check_listing;
-use crate::store::Mode;
+use crate::store::{Mode, Part, connect};
 use crate::{Credentials, ErrorKind, Patience, Repository, Secret, Settings};
 
 fn settings(url: &str, endpoint: &str, id: &str, secret: &str) -> Settings {
@@ -59,6 +59,7 @@ async fn minio_stores_lists_repairs_and_rejects() {
         snapshot.delete(&repository).await.unwrap();
     }
     assert_eq!(files(&minio.data_dir().join(minio.bucket())).len(), 1);
+    assert!(repository.probe().await.unwrap().is_none());
     check_listing(&repository).await;
 
     for (url, id, secret, kind, message) in [
@@ -94,11 +95,12 @@ async fn minio_stores_lists_repairs_and_rejects() {
     }
 }
 
-/// Creates a repository on a server that sends these responses and then hangs.
-async fn create_with(responses: Vec<(u16, String)>, patience: Patience) -> Result<Repository, crate::Error> {
+/// Starts a server that sends these responses and then hangs. Returns its settings and the heads of its requests.
+async fn serve(responses: Vec<(u16, String)>) -> (Settings, mpsc::Receiver<String>) {
+    let (requests, received) = mpsc::sync_channel(responses.len());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let server = tokio::spawn(async move {
+    tokio::spawn(async move {
         for (status, body) in responses {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             let mut head = String::new();
@@ -110,17 +112,26 @@ async fn create_with(responses: Vec<(u16, String)>, patience: Patience) -> Resul
                 .read_exact(&mut vec![0; length.unwrap_or(0)])
                 .await
                 .unwrap();
+            // The first two bytes are sent as rclone does, whatever the status.
+            let range = if head.contains("range: bytes=0-1") {
+                "Content-Range: bytes 0-1/9\r\n"
+            } else {
+                ""
+            };
+            drop(requests.send(head));
             let response = format!(
-                "HTTP/1.1 {status} X\r\nConnection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
+                "HTTP/1.1 {status} X\r\n{range}Connection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             );
             stream.write_all(response.as_bytes()).await.unwrap();
         }
         std::future::pending::<()>().await;
     });
-    let result = Repository::create(&settings("s3://bucket", &endpoint, "KEYID", "secret"), patience).await;
-    server.abort();
-    result
+    (settings("s3://bucket", &endpoint, "KEYID", "secret"), received)
+}
+
+async fn create_with(responses: Vec<(u16, String)>, patience: Patience) -> Result<Repository, crate::Error> {
+    Repository::create(&serve(responses).await.0, patience).await
 }
 
 fn failure(status: u16, code: &str) -> (u16, String) {
@@ -144,7 +155,11 @@ async fn throttling_is_retried() {
 async fn service_without_conditional_writes_is_supported() {
     let empty_listing = (200, "<ListBucketResult></ListBucketResult>".to_owned());
     let mut responses = vec![failure(404, "NoSuchKey"), empty_listing, (404, String::new())];
-    responses.extend([failure(501, "NotImplemented"), (200, String::new())]);
+    responses.extend([
+        failure(501, "NotImplemented"),
+        failure(501, "NotImplemented"),
+        (200, String::new()),
+    ]);
     create_with(responses, Patience::Background).await.unwrap();
 }
 
@@ -174,4 +189,44 @@ async fn error_responses_are_classified_and_not_repeated() {
 async fn silent_server_times_out() {
     let error = create_with(Vec::new(), Patience::Interactive).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+}
+
+#[tokio::test]
+async fn uploads_have_a_checksum_unless_the_service_rejects_it() {
+    let done = || (200, String::new());
+    let (settings, requests) = serve(vec![
+        done(),
+        failure(400, "InvalidArgument"),
+        done(),
+        failure(400, "Novel"),
+    ])
+    .await;
+    let backend = connect(&settings, Patience::Background).await.unwrap();
+    let put = || backend.put("key", vec!["data".into()], Mode::Overwrite);
+    put().await.unwrap();
+    put().await.unwrap();
+    assert!(
+        put()
+            .await
+            .unwrap_err()
+            .to_string()
+            .ends_with("(HTTP 400, Novel)")
+    );
+    let checksums: Vec<_> = requests
+        .try_iter()
+        .map(|head| head.contains("x-amz-checksum-sha256: "))
+        .collect();
+    assert_eq!(checksums, [true, true, false, false]);
+}
+
+#[tokio::test]
+async fn range_with_status_200_is_accepted_and_an_ignored_range_is_final() {
+    let (settings, _) = serve(vec![(200, "01".to_owned()), (200, "012345678".to_owned())]).await;
+    let backend = connect(&settings, Patience::Background).await.unwrap();
+    assert_eq!(
+        backend.get("key", Part::Range(0..2)).await.unwrap().unwrap(),
+        "01"
+    );
+    let error = backend.get("key", Part::Range(2..4)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
 }

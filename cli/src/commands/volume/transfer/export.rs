@@ -21,7 +21,7 @@ use crate::commands::{completion, snapshot};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::key_file::KeyFile;
-use crate::output::image_file::{ImageFile, write_failure};
+use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
 use crate::output::{self, json, note, yaml};
 use crate::parse;
 
@@ -34,7 +34,7 @@ pub(crate) struct ExportArgs {
     /// Image file to create, or block device; `-` writes to standard output
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Format of the image; qcow2 and vmdk need qemu-img [default: from the file extension, otherwise raw]
+    /// Format of the image; all but raw need qemu-img [default: from the file extension, otherwise raw]
     #[arg(long, ignore_case = true)]
     format: Option<FormatArg>,
     /// Replace an existing file, or overwrite a block device
@@ -78,15 +78,13 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
     if !is_stream {
         ImageFile::check(path, args.force)?;
     } else if format != Format::Raw {
-        let title = format!(
-            "cannot write a {} image to a pipe or a device",
-            qemu_img::name(format)
-        );
+        let title = format!("cannot write a {} image to a pipe or a device", format.name());
         return Err(Failure::new(Exit::Usage, title).help("name a file, or use --format raw"));
     }
     if format != Format::Raw {
         qemu_img::check_installed().await?;
     }
+    warn_of_extension(path, format);
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     let session = Session::new(context, format!("export of {label}"));
     let request = ExportRequest::new(session.id.clone(), volume.clone(), snapshot.clone());

@@ -12,16 +12,17 @@ use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
 use stor_encryption::{Cipher, DataKey};
-use stor_input::disk_image::{self, Format};
+use stor_input::disk_image;
 use tokio::sync::mpsc;
 
 use super::session::{MAX_POLL_INTERVAL, Session};
 use super::source::Source;
-use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, qemu_img};
+use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, unpack};
 use crate::commands::completion;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::existing::IfExists;
 use crate::key_file::KeyFile;
 use crate::parse::{self, VolumeSize};
 
@@ -30,11 +31,14 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `volume import`.
 #[derive(Debug, clap::Args)]
+// Nothing tells whether an existing volume holds this image, so the default differs from that of other commands.
+#[command(mut_arg("if_exists", |arg| arg.default_value("fail")
+    .help("If a volume has this name: keep it unchanged, whatever it holds, or fail with status 4")))]
 pub(crate) struct ImportArgs {
     /// Name of the new volume
     #[arg(value_parser = parse::volume_name)]
     name: String,
-    /// Image file or block device; `-` reads standard input
+    /// Image file or block device, which may be compressed with gzip, xz or zstd; `-` reads standard input
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
     /// Size of the volume, which a pipe must fill; without it, a pipe is first copied to a temporary file
@@ -44,10 +48,10 @@ pub(crate) struct ImportArgs {
     /// Logical sector size: 512 or 4096 [default: what the image needs, otherwise from the class, otherwise 4096]
     #[arg(long, value_name = "BYTES", value_parser = size::parse_sector)]
     sector_size: Option<u32>,
-    /// Format of the image; qcow2 and vmdk need qemu-img [default: detected from the contents]
+    /// Format of the image; raw takes the bytes as they are, and the others need qemu-img [default: detected from the contents]
     #[arg(long, ignore_case = true)]
     format: Option<FormatArg>,
-    /// Read the backing files and extents that a qcow2 or VMDK image names; only for an image that you trust
+    /// Read the backing files and extents that an image names; only for an image that you trust
     #[arg(long)]
     allow_external_files: bool,
     /// Encrypt the volume; the data is encrypted before it leaves this machine
@@ -61,6 +65,8 @@ pub(crate) struct ImportArgs {
     /// Tenant that owns the volume [default: the tenant of your token, if any]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: Option<String>,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// What the reading thread found.
@@ -78,15 +84,24 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     // Fail before a pipe is consumed or an image is converted.
     match context.client.volume(name).await {
         Ok(volume) if !matches!(volume.state, VolumeState::Creating | VolumeState::Deleting) => {
-            return Err(
-                Failure::new(Exit::Conflict, format!("volume {name} already exists"))
-                    .help("an import creates a new volume; choose another name"),
-            );
+            let existing = args
+                .if_exists
+                .check(&format!("volume {name}"), Some(&volume.created))?;
+            return context.out.created([existing], &volume, |_| String::new());
         }
         Ok(_) | Err(Error::NotFound { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    let source = open_raw(context, &args).await?;
+    let source = unpack::open_raw(
+        &context.out,
+        &args.file,
+        unpack::Options {
+            format: args.format.map(Into::into),
+            allow_external_files: args.allow_external_files,
+            size: args.size.map(|size| size.bytes),
+        },
+    )
+    .await?;
     let mut volume = args
         .placement
         .request(name.clone(), size_of(&source, args.size)?, args.tenant)?;
@@ -99,12 +114,11 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     if context.dry_run {
         return context.out.plan(&context.client.plan_import(&request).await?);
     }
-    let (file, is_streamed) = (source.name.clone(), source.length.is_none());
+    let (file, is_streamed) = (source.name.clone(), source.is_piped);
     let work = async {
         let transfer = start(&session, &request).await?;
         let cipher = cipher(&transfer, key_file.as_ref())?;
         let (contents, data_bytes) = upload(&session, source, transfer.size_bytes, cipher).await?;
-        // The end of a pipe is also what a failure of its producer looks like.
         if is_streamed && volume_size(contents.length).is_none_or(|size| size < transfer.size_bytes) {
             let title = format!(
                 "{file} ended after {} bytes, but --size is {}",
@@ -140,39 +154,6 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
             done.checksum
         )
     })
-}
-
-/// Opens the image as raw data. It has a length unless `--size` is given.
-async fn open_raw(context: &Context, args: &ImportArgs) -> Result<Source, Failure> {
-    let path = args.file.clone();
-    let mut source = blocking(move || Source::open(&path)).await?;
-    let format = args
-        .format
-        .map_or_else(|| disk_image::format(&source.head), Format::from);
-    if let Some(reference) =
-        disk_image::external_reference(&source.head, format).filter(|_| !args.allow_external_files)
-    {
-        return Err(Failure::new(Exit::Usage, format!("{} refers to {reference}", source.name))
-            .detail("An image can name any file or network address, whose contents would end up in the volume.")
-            .help("if you trust the image, pass --allow-external-files"));
-    }
-    if format != Format::Raw {
-        qemu_img::check_installed().await?;
-    }
-    if source.length.is_none() && (format != Format::Raw || args.size.is_none()) {
-        context
-            .out
-            .remark(&format!("copying {} to a temporary file", source.name));
-        source = blocking(move || source.spool()).await?;
-    }
-    if format == Format::Raw {
-        return Ok(source);
-    }
-    context.out.remark(&format!(
-        "converting the {} image to a temporary file",
-        qemu_img::name(format)
-    ));
-    qemu_img::to_raw(source, format).await
 }
 
 fn too_large(name: &str, size: u64) -> Failure {
@@ -235,7 +216,7 @@ async fn upload(
     cipher: Option<Cipher>,
 ) -> Result<(Contents, u64), Failure> {
     let (sender, mut chunks) = mpsc::channel(1);
-    let reader = blocking(move || read_chunks(&source, size, cipher.as_ref(), &sender));
+    let reader = blocking(move || read_chunks(source, size, cipher.as_ref(), &sender));
     let write = async |Chunk { offset, data }| {
         session
             .retry(async || session.client.write_chunk(&session.id, offset, &data).await)
@@ -253,15 +234,16 @@ async fn upload(
 }
 
 fn read_chunks(
-    source: &Source,
+    mut source: Source,
     size: u64,
     cipher: Option<&Cipher>,
     chunks: &mpsc::Sender<Chunk>,
 ) -> Result<Contents, Failure> {
     let (mut plain, mut encrypted) = (ContentChecksum::default(), ContentChecksum::default());
+    let name = source.name.clone();
     let length = source.read(|start, window| {
         if start + window.len() as u64 > size {
-            return Err(too_large(&source.name, size));
+            return Err(too_large(&name, size));
         }
         for run in data_runs(window) {
             let offset = start + run.start as u64;

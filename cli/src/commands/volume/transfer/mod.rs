@@ -9,6 +9,7 @@ mod qemu_img;
 mod session;
 mod sink;
 mod source;
+mod unpack;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,11 @@ enum FormatArg {
     Raw,
     Qcow2,
     Vmdk,
+    #[value(alias = "vpc")]
+    Vhd,
+    Vhdx,
+    Vdi,
+    Qed,
 }
 
 impl From<FormatArg> for Format {
@@ -39,6 +45,10 @@ impl From<FormatArg> for Format {
             FormatArg::Raw => Self::Raw,
             FormatArg::Qcow2 => Self::Qcow2,
             FormatArg::Vmdk => Self::Vmdk,
+            FormatArg::Vhd => Self::Vhd,
+            FormatArg::Vhdx => Self::Vhdx,
+            FormatArg::Vdi => Self::Vdi,
+            FormatArg::Qed => Self::Qed,
         }
     }
 }

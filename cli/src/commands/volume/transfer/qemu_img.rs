@@ -1,17 +1,17 @@
-//! Conversion of qcow2 and VMDK images with `qemu-img`.
+//! Checks and conversion of images with `qemu-img`.
 //!
 //! Formats are always explicit, because a raw disk can begin like any container. Paths are absolute, so that none
 //! is taken for an option or a protocol. A file without a name is passed as a standard stream.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufReader, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 
 use stor_host::atomic_file::OWNER_ONLY;
-use stor_input::disk_image::Format;
+use stor_input::disk_image::{self, Format};
 use stor_input::text::printable;
 use tokio::process::Command;
 
@@ -23,16 +23,30 @@ use crate::output::image_file::write_failure;
 const STDIN: &str = "/proc/self/fd/0";
 const STDOUT: &str = "/proc/self/fd/1";
 
-pub(super) fn name(format: Format) -> &'static str {
-    match format {
-        Format::Raw => "raw",
-        Format::Qcow2 => "qcow2",
-        Format::Vmdk => "vmdk",
+/// The exit statuses of `qemu-img check` for a sound image, for leaked clusters, and for a format without a check.
+const CHECK_PASSED: &[i32] = &[0, 3, 63];
+/// A truncated image has an error for each missing cluster.
+const MAX_ERROR_LINES: usize = 3;
+
+/// An entry of `qemu-img map`.
+#[derive(serde::Deserialize)]
+struct Extent {
+    length: u64,
+    data: bool,
+    /// The position in the file, unless the data is compressed.
+    offset: Option<u64>,
+}
+
+fn name(format: Format) -> &'static str {
+    if format == Format::Vhd {
+        "vpc"
+    } else {
+        format.name()
     }
 }
 
 /// Runs `qemu-img`. It has no time limit, because a conversion takes as long as the image needs.
-async fn run(args: &[&OsStr], stdin: Stdio, stdout: Stdio) -> Result<(), Failure> {
+async fn run(args: &[&OsStr], stdin: Stdio, stdout: Stdio, accepted: &[i32]) -> Result<(), Failure> {
     let mut command = Command::new("qemu-img");
     command
         .args(args)
@@ -42,7 +56,7 @@ async fn run(args: &[&OsStr], stdin: Stdio, stdout: Stdio) -> Result<(), Failure
         .kill_on_drop(true);
     let failed = |error: io::Error| {
         Failure::failed(format!(
-            "cannot run qemu-img, which qcow2 and VMDK images need: {error}"
+            "cannot run qemu-img, which this image format needs: {error}"
         ))
         .help("install it (the package is qemu-utils or qemu-img), or use a raw image")
     };
@@ -52,16 +66,21 @@ async fn run(args: &[&OsStr], stdin: Stdio, stdout: Stdio) -> Result<(), Failure
         .wait_with_output()
         .await
         .map_err(failed)?;
-    if output.status.success() {
+    if output.status.code().is_some_and(|code| accepted.contains(&code)) {
         return Ok(());
     }
     let message = String::from_utf8_lossy(&output.stderr);
+    let message = message
+        .lines()
+        .take(MAX_ERROR_LINES)
+        .collect::<Vec<_>>()
+        .join("; ");
     Err(Failure::failed(format!("qemu-img failed ({})", output.status)).detail(printable(message.trim())))
 }
 
 /// Fails if `qemu-img` is not installed.
 pub(super) async fn check_installed() -> Result<(), Failure> {
-    run(&["--version".as_ref()], Stdio::null(), Stdio::null()).await
+    run(&["--version".as_ref()], Stdio::null(), Stdio::null(), &[0]).await
 }
 
 async fn convert(
@@ -70,9 +89,49 @@ async fn convert(
     stdin: File,
     stdout: Stdio,
 ) -> Result<(), Failure> {
-    let options = ["convert", "-f", name(from.0), "-O", name(to.0)].map(OsStr::new);
-    let args = [&options[..], &[from.1.as_os_str(), to.1.as_os_str()]].concat();
-    run(&args, stdin.into(), stdout).await
+    let mut args = ["convert", "-f", name(from.0), "-O", name(to.0)]
+        .map(OsStr::new)
+        .to_vec();
+    if to.0 == Format::Vhd {
+        // The size would otherwise be rounded to a disk geometry.
+        args.extend(["-o", "force_size=on"].map(OsStr::new));
+    }
+    args.extend([from.1.as_os_str(), to.1.as_os_str()]);
+    run(&args, stdin.into(), stdout, &[0]).await
+}
+
+/// Fails if an image is inconsistent or has data beyond its end, which a conversion would read as zeroes.
+async fn check(source: &Source, format: Format, path: &Path, mut map: File) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::failed(format!("cannot examine it: {error}"));
+    let stream = |file: &File| file.try_clone().map(Stdio::from).map_err(failed);
+    for (command, stdout, accepted) in [
+        ("check", Stdio::null(), CHECK_PASSED),
+        ("map", stream(&map)?, &[0]),
+    ] {
+        let mut args = [command, "--output=json", "-f", name(format)]
+            .map(OsStr::new)
+            .to_vec();
+        args.push(path.as_os_str());
+        run(&args, stream(&source.file)?, stdout, accepted).await?;
+    }
+    // The offsets may then belong to other files.
+    if disk_image::external_reference(&source.head, format).is_some() {
+        return Ok(());
+    }
+    // The check misses a cut in the last cluster, and any cut in a VDI or qcow image.
+    map.rewind().map_err(failed)?;
+    let extents: Vec<Extent> =
+        serde_json::from_reader(BufReader::new(map)).map_err(|error| failed(error.into()))?;
+    let ends = extents
+        .iter()
+        .filter(|extent| extent.data)
+        .filter_map(|extent| Some(extent.offset?.saturating_add(extent.length)));
+    match ends.max().zip(source.length) {
+        Some((end, length)) if end > length => Err(Failure::failed(format!(
+            "it has {length} bytes, but its data ends at {end}"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Converts an image that is not a pipe to a sparse temporary file.
@@ -83,6 +142,18 @@ pub(super) async fn to_raw(source: Source, format: Format) -> Result<Source, Fai
         .try_clone()
         .map_err(|error| write_failure(&directory, &error))?;
     let path = source.path.as_deref().unwrap_or(STDIN.as_ref());
+    check_installed().await?;
+    let checked = check(&source, format, path, scratch_file(&directory)?).await;
+    checked.map_err(|failure| {
+        let what = format!(
+            "the {} image {} is truncated, damaged or in use",
+            format.name(),
+            source.name
+        );
+        failure
+            .with_context(&what)
+            .help("download or copy it again; after a crash, repair it with `qemu-img check -r all`")
+    })?;
     let converted = convert(
         (format, path),
         (Format::Raw, STDOUT.as_ref()),
@@ -94,7 +165,7 @@ pub(super) async fn to_raw(source: Source, format: Format) -> Result<Source, Fai
         failure
             .with_context(&format!("cannot convert {}", source.name))
             .help(format!(
-                "check the image with `qemu-img check`; if {} is full, set TMPDIR to another directory",
+                "the image may be truncated or damaged; if {} is full, set TMPDIR to another directory",
                 directory.display()
             ))
     })?;

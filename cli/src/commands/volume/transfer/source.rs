@@ -1,7 +1,7 @@
-//! The image that an import reads: a file, a block device or a pipe.
+//! The image that an import reads: a file, a block device or a pipe, which may be compressed.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, Seek as _};
+use std::io::{self, IsTerminal as _, Read, Seek as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
@@ -9,23 +9,51 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use stor_api::transfer::{BLOCK_BYTES, MAX_CHUNK_BYTES, data_runs};
-use stor_input::disk_image::HEAD_BYTES;
+use stor_input::disk_image::{FOOTER_BYTES, HEAD_BYTES};
 
 use super::{is_pipe, scratch_directory, scratch_file};
 use crate::error::{Exit, Failure};
 
+/// Data that can be read only once.
+pub(super) type Stream = Box<dyn Read + Send>;
+
 /// An open image.
-#[derive(Debug)]
 pub(super) struct Source {
     pub(super) file: File,
     /// The name for messages.
     pub(super) name: String,
     /// The path under which another process can open the image.
     pub(super) path: Option<PathBuf>,
-    /// The length in bytes, or `None` for a pipe.
+    /// The length in bytes, or `None` for a pipe and for unpacked data.
     pub(super) length: Option<u64>,
     /// The first bytes. A pipe no longer has them.
     pub(super) head: Vec<u8>,
+    /// The last bytes, if the length is known.
+    pub(super) footer: [u8; FOOTER_BYTES],
+    /// The data comes from a pipe, whose end is also what a failure of its producer looks like.
+    pub(super) is_piped: bool,
+    /// What follows `head`.
+    rest: Stream,
+}
+
+/// A decoder whose errors name the compression.
+struct Decoded {
+    method: &'static str,
+    decoder: Stream,
+}
+
+impl Read for Decoded {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.decoder
+            .read(buffer)
+            .map_err(|error| match error.raw_os_error() {
+                Some(_) => error,
+                None => io::Error::other(format!(
+                    "its {} data is truncated or damaged ({error})",
+                    self.method
+                )),
+            })
+    }
 }
 
 fn read_failure(name: &str, error: &io::Error) -> Failure {
@@ -61,9 +89,14 @@ impl Source {
             let mut head = Vec::new();
             (&file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
             let length = is_seekable.then(|| file.seek(io::SeekFrom::End(0))).transpose()?;
-            Ok((file, length, head))
+            let mut footer = [0; FOOTER_BYTES];
+            if let Some(offset) = length.and_then(|length| length.checked_sub(FOOTER_BYTES as u64)) {
+                file.read_exact_at(&mut footer, offset)?;
+                file.seek(io::SeekFrom::Start(head.len() as u64))?;
+            }
+            Ok((Box::new(file.try_clone()?), file, length, head, footer))
         };
-        let (file, length, head) = file
+        let (rest, file, length, head, footer) = file
             .and_then(examine)
             .map_err(|error| read_failure(&name, &error))?;
         if head.is_empty() {
@@ -76,19 +109,51 @@ impl Source {
             path: None,
             length,
             head,
+            footer,
+            is_piped: length.is_none(),
+            rest,
+        })
+    }
+
+    /// Continues with the output of a decoder for the compression `method`.
+    pub(super) fn decode(
+        self,
+        method: &'static str,
+        decoder: fn(Stream) -> io::Result<Stream>,
+    ) -> Result<Self, Failure> {
+        let failed = |error| read_failure(&self.name, &error);
+        let decoder = decoder(Box::new(io::Cursor::new(self.head).chain(self.rest))).map_err(failed)?;
+        let (mut rest, mut head) = (Box::new(Decoded { method, decoder }), Vec::new());
+        rest.by_ref()
+            .take(HEAD_BYTES as u64)
+            .read_to_end(&mut head)
+            .map_err(failed)?;
+        if head.is_empty() {
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("{} is empty when it is unpacked", self.name),
+            ));
+        }
+        Ok(Self {
+            path: None,
+            length: None,
+            head,
+            footer: [0; FOOTER_BYTES],
+            rest,
+            ..self
         })
     }
 
     /// Passes the image to `consume` in ascending windows, and returns its length. A window starts at a multiple
     /// of the block size and fits in a chunk. Holes may be left out.
     pub(super) fn read(
-        &self,
+        &mut self,
         mut consume: impl FnMut(u64, &[u8]) -> Result<(), Failure>,
     ) -> Result<u64, Failure> {
         let failed = |error| read_failure(&self.name, &error);
         let (mut offset, mut window) = (0, Vec::with_capacity(MAX_CHUNK_BYTES));
         let Some(length) = self.length else {
-            let mut stream = self.head.as_slice().chain(&self.file);
+            let mut stream = self.head.as_slice().chain(&mut self.rest);
             loop {
                 window.clear();
                 if stream
@@ -129,8 +194,8 @@ impl Source {
         Ok(length)
     }
 
-    /// Copies a pipe to a sparse temporary file.
-    pub(super) fn spool(self) -> Result<Self, Failure> {
+    /// Copies a pipe or unpacked data to a sparse temporary file.
+    pub(super) fn spool(mut self) -> Result<Self, Failure> {
         let directory = scratch_directory();
         let file = scratch_file(&directory)?;
         let failed = |error: io::Error| {
@@ -162,7 +227,7 @@ mod tests {
         let length = (1 << 40) + 512;
         file.write_all_at(&[1], (1 << 30) + 5000).unwrap();
         file.write_all_at(&[2], length - 1).unwrap();
-        let (source, mut found) = (Source::new(Ok(file), String::new()).unwrap(), Vec::new());
+        let (mut source, mut found) = (Source::new(Ok(file), String::new()).unwrap(), Vec::new());
         let read = source.read(|offset, window| {
             found.push((offset, data_runs(window).pop()));
             Ok(())

@@ -1,0 +1,69 @@
+//! The HTTP client for S3.
+
+use std::time::Duration;
+
+use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
+use object_store::{ClientConfigKey, ClientOptions};
+use reqwest::StatusCode;
+use reqwest::header::{CONTENT_RANGE, RANGE};
+
+use super::Patience;
+
+#[derive(Debug)]
+pub(super) struct Connector {
+    pub(super) patience: Patience,
+    /// Plain HTTP must work on a machine without certificates.
+    pub(super) is_http: bool,
+    /// `None` selects the system's roots.
+    pub(super) tls: Option<rustls::ClientConfig>,
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        // reqwest panics without a default provider. An error means that one is installed already.
+        #[expect(deprecated, reason = "all crates use the ring provider")]
+        drop(rustls::crypto::ring::default_provider().install_default());
+        let (connect, request) = match self.patience {
+            Patience::Interactive => (3, 6),
+            Patience::Background => (10, 200),
+        };
+        let allow_http = options.get_config_value(&ClientConfigKey::AllowHttp);
+        let mut builder = reqwest::Client::builder()
+            .https_only(allow_http.as_deref() != Some("true"))
+            .http1_only()
+            .connect_timeout(Duration::from_secs(connect))
+            .timeout(Duration::from_secs(request))
+            .redirect(reqwest::redirect::Policy::none())
+            .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
+            .no_proxy();
+        if let Some(tls) = &self.tls {
+            builder = builder.tls_backend_preconfigured(tls.clone());
+        } else if self.is_http {
+            builder = builder.tls_certs_only([]);
+        }
+        let client = builder.build().map_err(|error| object_store::Error::Generic {
+            store: "S3",
+            source: error.into(),
+        })?;
+        Ok(HttpClient::new(Service(client)))
+    }
+}
+
+#[derive(Debug)]
+struct Service(reqwest::Client);
+
+#[async_trait::async_trait]
+impl HttpService for Service {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let wants_range = request.headers().contains_key(RANGE);
+        let mut response = self.0.call(request).await?;
+        // `rclone serve s3` sends a range with status 200. The caller still compares it with the requested one.
+        if wants_range
+            && response.status() == StatusCode::OK
+            && response.headers().contains_key(CONTENT_RANGE)
+        {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        Ok(response)
+    }
+}
