@@ -52,6 +52,9 @@ pub const ANNOTATIONS: u32 = 11;
 /// An API token can have source networks.
 pub const SOURCE_NETWORKS: u32 = 11;
 
+/// A damaged replica can be replaced in its own pool, and a rekey reaches the replicas.
+pub const REPLICA_REPAIR: u32 = 12;
+
 /// A remote records the ID of its repository, damaged backups are recorded, and a backup can be full. A schedule's
 /// selector backs up a tenant's volume only to a remote that was granted to the tenant.
 pub const BACKUP_CHECKS: u32 = 12;

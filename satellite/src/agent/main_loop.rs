@@ -419,6 +419,7 @@ impl Node {
             self.volumes.halt().await;
             self.linger().await;
         }
+        self.storage.rescue_before_exit().await;
         self.storage.close();
         let deadline = Instant::now() + CLOSE_DEADLINE;
         while !self.storage.is_closed() {

@@ -92,6 +92,10 @@ pub trait Backing: fmt::Debug + Send {
     fn foreign_volume(&self) -> Option<String> {
         None
     }
+    /// Releases the lock that keeps a file system from being unmounted, or takes it again.
+    fn set_locked(&mut self, _locked: bool) -> Result<(), PoolError> {
+        Ok(())
+    }
     /// Completes deletions that a crash interrupted, and returns their number.
     fn finish_deletions(&mut self) -> Result<usize, PoolError>;
     /// Activates existing replicas, in one batch where that is cheaper.
@@ -175,6 +179,10 @@ impl Backing for Pool {
 
     fn obstacle(&self, usage: Usage) -> Option<PoolError> {
         Pool::obstacle(self, usage)
+    }
+
+    fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {
+        Pool::set_locked(self, locked)
     }
 
     fn finish_deletions(&mut self) -> Result<usize, PoolError> {

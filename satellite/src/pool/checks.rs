@@ -5,6 +5,7 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use stor_replication::range::MAX_VOLUME;
 
@@ -22,7 +23,7 @@ pub fn write_test(directory: &Path) -> Result<(), PoolError> {
         file.sync_all()
     });
     match written {
-        Err(source) if rustix::io::Errno::from_io_error(&source) == Some(rustix::io::Errno::IO) => {
+        Err(source) if matches!(Errno::from_io_error(&source), Some(Errno::IO | Errno::ROFS)) => {
             Err(PoolError::System {
                 operation: "write a file in",
                 path: directory.to_owned(),

@@ -9,9 +9,12 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOp
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
+use rustix::io::Errno;
 use stor_device::Buf;
 use stor_replication::metadata_format::PAGE;
 use thiserror::Error;
+
+use super::marker::Marker;
 
 /// The reason why a file is not confirmed as usable.
 #[derive(Debug, Error)]
@@ -25,6 +28,19 @@ pub enum FileFault {
     /// A system call failed.
     #[error("cannot access {0}: {1}")]
     Inaccessible(PathBuf, #[source] io::Error),
+}
+
+impl FileFault {
+    /// Whether the fault is in the storage. A lack of descriptors or memory says nothing about it.
+    pub(crate) fn is_conclusive(&self) -> bool {
+        match self {
+            Self::Displaced(_) | Self::Truncated(_) => true,
+            Self::Inaccessible(_, error) => matches!(
+                Errno::from_io_error(error),
+                Some(Errno::IO | Errno::ROFS | Errno::UCLEAN | Errno::NOTCONN | Errno::NODEV | Errno::NXIO)
+            ),
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,6 +109,8 @@ impl OpenedFile {
 pub struct OpenedFiles {
     pub(crate) data: OpenedFile,
     pub(crate) meta: OpenedFile,
+    /// The marker of a file pool, and the inode of its directory.
+    pub(crate) pool: Option<(Marker, u64)>,
 }
 
 impl OpenedFiles {

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use stor_replication::authorization::Authorised;
 use stor_replication::digest::Digests;
@@ -105,11 +106,15 @@ impl Loop<'_> {
         };
         let (volume, replica) = key;
         match done {
-            TaskResult::Extents(op, extents) => {
+            TaskResult::Extents(op, mut extents) => {
+                if served.is_truncated(&mut self.reactor) {
+                    extents.clear();
+                }
                 served.range_query_finished();
                 self.step(key, Event::ExtentsFound { op, extents });
             }
             TaskResult::Digested(op, digests) => {
+                let digests = digests.filter(|_| !served.is_truncated(&mut self.reactor));
                 served.range_query_finished();
                 self.step(key, Event::Digested { op, digests });
             }
@@ -123,6 +128,9 @@ impl Loop<'_> {
                 for op in operations {
                     self.step(key, Event::SnapshotDone { op, result });
                 }
+            }
+            TaskResult::HolesScanned(number, _) if served.is_truncated(&mut self.reactor) => {
+                self.holes_scanned(key, number, Err(io::ErrorKind::UnexpectedEof.into()));
             }
             TaskResult::HolesScanned(number, found) => self.holes_scanned(key, number, found),
             TaskResult::Finalized(number, outcome) => self.cow_finalized(key, number, outcome),
@@ -227,6 +235,7 @@ impl Loop<'_> {
         let data = served.spec.data.clone();
         let snapshot_path = replica_files::snapshot_path(&data, snapshot, key.1);
         let (store, size) = (served.spec.store.clone(), served.core().size());
+        let files = Arc::clone(&served.files);
         let in_progress = served.cow.progress().contains_key(&snapshot);
         if action == SnapshotAction::Create {
             // Abort any earlier attempt.
@@ -239,6 +248,10 @@ impl Loop<'_> {
             move || {
                 let result = match (store, action) {
                     _ if !known => Err(SnapshotError::Unknown),
+                    // A snapshot is taken from the path, which may lead to another file by now.
+                    (ReplicaStore::Directory(_), _) if files.check(size).is_err() => {
+                        Err(SnapshotError::Failed)
+                    }
                     (ReplicaStore::Directory(_), SnapshotAction::Check) => {
                         create::check(&data, &snapshot_path, in_progress, reserved)
                             .map(|()| SnapshotOutcome::Complete)
@@ -319,10 +332,14 @@ impl Loop<'_> {
             return;
         }
         served.growing = true;
-        let (spec, size) = (spec.clone(), spec.size);
+        let (spec, size, files) = (spec.clone(), spec.size, Arc::clone(&served.files));
         self.spawn_task(
             key,
-            move || TaskResult::Grown(size, grow::grow(&spec, from)),
+            move || {
+                // Growing would hide a truncation.
+                let intact = files.check(from).map_err(io::Error::other);
+                TaskResult::Grown(size, intact.and_then(|()| grow::grow(&spec, from)))
+            },
             move |error| TaskResult::Grown(size, Err(error)),
         );
     }

@@ -27,6 +27,7 @@ use super::open::{Files, OpenError};
 use super::reopen::Backoff;
 use super::replica::{Effects, Served, Tokens, Work};
 use super::report::change_key;
+use super::rescue::Rescue;
 use super::shared::{Handover, Mailbox, Shared};
 use super::snapshot_reads::is_snapshot_read;
 use super::{ReplicaSpec, ReplicaState};
@@ -108,6 +109,8 @@ pub(super) struct Loop<'a> {
     pub(super) opens_due: bool,
     /// The result of the last failed attempt for each replica that cannot be served.
     pub(super) last_errors: HashMap<Key, ReplicaState>,
+    /// The replicas that were closed for a fault in their files. The thread that opens one holds its lock.
+    pub(super) rescues: HashMap<Key, Arc<Mutex<Rescue>>>,
     /// Retry backoff for replicas whose disks failed.
     pub(super) backoff: Backoff,
     /// The number of connections that are bound to a replica.
@@ -148,6 +151,7 @@ impl<'a> Loop<'a> {
             unstarted_tasks: Vec::new(),
             opens_due: false,
             last_errors: HashMap::new(),
+            rescues: HashMap::new(),
             backoff: Backoff::default(),
             sessions: 0,
             changed: BTreeSet::new(),
@@ -450,6 +454,7 @@ impl Loop<'_> {
         served.repair = metadata_damage;
         self.slots.insert(key, Slot::Served(Box::new(served)));
         self.last_errors.remove(&key);
+        self.rescues.remove(&key);
         self.grow_if_wanted(key);
         Ok(())
     }

@@ -37,9 +37,9 @@ struct OpenPermit {
 }
 
 impl OpenPermit {
-    fn acquire(shared: &Arc<Shared>, spec: &ReplicaSpec) -> Option<Self> {
+    fn acquire(shared: &Arc<Shared>, spec: &ReplicaSpec, is_rescued: bool) -> Option<Self> {
         // Restores have their own limit. Copying a snapshot can take an hour and must not block other opens.
-        let limit = (pool_of(spec), is_restored(spec));
+        let limit = (pool_of(spec), is_restored(spec) || is_rescued);
         let mut opening = lock(&shared.opening);
         let busy = opening.entry(limit.clone()).or_default();
         (*busy < MAX_OPENS_PER_POOL).then(|| {
@@ -66,6 +66,9 @@ impl Loop<'_> {
     pub(super) fn process_inbox(&mut self) {
         let inbox = std::mem::take(&mut *lock(&self.mailbox.inbox));
         self.opens_due |= inbox.open_finished;
+        for (key, finding) in inbox.findings {
+            self.close_faulty(key, finding);
+        }
         for pool in inbox.full_pools {
             self.reclaim_space_in(&pool);
         }
@@ -116,6 +119,7 @@ impl Loop<'_> {
     fn remove_replica(&mut self, key: Key) {
         self.wanted.remove(&key);
         self.last_errors.remove(&key);
+        self.rescues.remove(&key);
         self.backoff.retain(|other| *other != key);
         match self.slots.get_mut(&key) {
             Some(Slot::Served(_)) => {
@@ -154,6 +158,9 @@ impl Loop<'_> {
         let can_close = |served: &Served| served.closing && served.is_idle() && served.cow.is_idle();
         let closable = matches!(self.slots.get(&key), Some(Slot::Served(served)) if can_close(served));
         if closable && let Some(Slot::Served(served)) = self.slots.remove(&key) {
+            if let Some(rescue) = self.rescues.get(&key) {
+                lock(rescue).disk_failed = served.core().superblock().failed;
+            }
             served.close(&mut self.reactor);
             self.open_again(key);
             self.changed.insert(key);
@@ -174,16 +181,25 @@ impl Loop<'_> {
             .unopened
             .iter()
             .filter_map(|key| self.wanted.get_key_value(key));
-        let permitted = |(_, spec)| Some((OpenPermit::acquire(self.shared, spec)?, spec.clone()));
+        let permitted = |(key, spec)| {
+            Some((
+                OpenPermit::acquire(self.shared, spec, self.rescues.contains_key(key))?,
+                spec.clone(),
+            ))
+        };
         for (permit, spec) in missing.filter_map(permitted).collect::<Vec<_>>() {
             let key = (spec.volume, spec.replica);
             let restored = Arc::new(RestoreProgress::default());
             let progress = Arc::clone(&restored);
             let (sender, waker) = (self.open_results.0.clone(), self.reactor.waker());
+            let rescue = self.rescues.get(&key).cloned();
             let thread = std::thread::Builder::new()
                 .name("make-replica".to_owned())
                 .spawn(move || {
-                    let result = open::create_if_requested(&spec, &progress).and_then(|()| open::open(&spec));
+                    let result = match rescue {
+                        Some(rescue) => lock(&rescue).reopen(&spec, &progress),
+                        None => open::create_if_requested(&spec, &progress).and_then(|()| open::open(&spec)),
+                    };
                     drop(permit);
                     // The receiver lives as long as the process.
                     drop(sender.send((key, result)));

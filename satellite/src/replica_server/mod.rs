@@ -12,6 +12,7 @@ mod connections;
 mod copy_on_write;
 mod digests;
 mod event_loop;
+mod file_check;
 mod free_space;
 mod grow;
 mod handshake;
@@ -25,6 +26,7 @@ mod relay;
 mod reopen;
 mod replica;
 mod report;
+mod rescue;
 mod resync_slots;
 mod shared;
 mod snapshot_reads;
@@ -33,6 +35,7 @@ mod thin_holes;
 #[cfg(test)]
 mod thread_tests;
 mod threads;
+mod truncation;
 mod zero_detect;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ use crate::failpoint;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files::{pre_sync_path, unfinished};
 use crate::pool::lvm::ThinError;
-use crate::pool::opened_files::{OpenedFile, OpenedFiles};
+use crate::pool::marker::{self, Marker};
+use crate::pool::opened_files::{FileFault, OpenedFile, OpenedFiles};
 use crate::snapshot::create;
 use crate::snapshot::create::RestoreProgress;
 
@@ -30,6 +32,9 @@ pub(super) enum OpenError {
     /// The files do not exist, and creation was not requested.
     #[error("the replica's files are missing")]
     Missing,
+    /// Only the metadata file exists.
+    #[error("the data file {0} was removed")]
+    NoData(PathBuf),
     /// The data file cannot be opened.
     #[error(transparent)]
     Data(#[from] OpenDataError),
@@ -45,6 +50,20 @@ pub(super) enum OpenError {
         found: u64,
         /// The required size in bytes.
         expected: u64,
+    },
+    /// The metadata file has lost its end, so its maps would read as clean.
+    #[error(transparent)]
+    ShortMetadata(FileFault),
+    /// Removed files cannot be copied back.
+    #[error(
+        "the files of {path} were removed and cannot be copied back: {source}; do not stop this satellite, which \
+         keeps them open as {data} and {meta}"
+    )]
+    Unrescued {
+        path: PathBuf,
+        data: PathBuf,
+        meta: PathBuf,
+        source: io::Error,
     },
     /// A file operation failed.
     #[error("cannot {operation} {path}: {source}")]
@@ -82,7 +101,7 @@ impl OpenError {
     /// Whether the files exist but are permanently unusable.
     pub(super) fn is_damage(&self) -> bool {
         match self {
-            Self::Short { .. } => true,
+            Self::Short { .. } | Self::ShortMetadata(_) | Self::NoData(_) | Self::Unrescued { .. } => true,
             Self::Metadata { source, .. } => matches!(
                 source,
                 LoadError::Format(FormatError::Superblock | FormatError::Empty)
@@ -172,13 +191,16 @@ pub(super) fn first_pages(spec: &ReplicaSpec, in_sync: bool) -> (Vec<u8>, u64) {
     let mut first = page.to_vec();
     // This is a few MiB for the largest volume.
     first.resize(usize::try_from(end).unwrap_or(PAGE), 0);
-    let slots = u8::try_from(SLOTS).unwrap_or(u8::MAX);
-    let total_len = PageId::OutOfSync(slots, 0).offset(false);
+    let total_len = metadata_len();
     debug_assert!(
         total_len > end && MAX_VOLUME > spec.size,
         "the metadata must have space for the maps of the largest volume"
     );
     (first, total_len)
+}
+
+fn metadata_len() -> u64 {
+    PageId::OutOfSync(u8::try_from(SLOTS).unwrap_or(u8::MAX), 0).offset(false)
 }
 
 fn create_meta(spec: &ReplicaSpec, path: &Path, in_sync: bool) -> io::Result<()> {
@@ -198,6 +220,13 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
     if !is_present {
         return Err(OpenError::Missing);
     }
+    let pool = match &spec.store {
+        ReplicaStore::Directory(_) if !exists(&spec.data)? => {
+            return Err(OpenError::NoData(spec.data.clone()));
+        }
+        ReplicaStore::Directory(pool) => identify_pool(pool).map_err(at("identify the pool in", pool))?,
+        ReplicaStore::Thin(_) => None,
+    };
     // Lock the files before reading, because in-flight I/O of an earlier process could still change them.
     let data = open_existing(&spec.data)?;
     lock_exclusive(&data.fd, &spec.data)?;
@@ -219,11 +248,15 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
             expected,
         });
     }
+    if pool.is_some() && meta.size < metadata_len() {
+        return Err(OpenError::ShortMetadata(FileFault::Truncated(spec.meta.clone())));
+    }
     let repair = metadata_damage::report(spec, metadata.corrupt_pages());
     let (chunk, data, meta) = (data.discards, File::from(data.fd), File::from(meta.fd));
     Ok(Files {
         repair,
         opened: Arc::new(OpenedFiles {
+            pool,
             data: OpenedFile::new(&spec.data, &data).map_err(at("stat", &spec.data))?,
             meta: OpenedFile::new(&spec.meta, &meta).map_err(at("stat", &spec.meta))?,
         }),
@@ -233,6 +266,13 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
         pre_sync: pre_resync_clone::exists(&spec.data),
         metadata: Box::new(metadata),
     })
+}
+
+fn identify_pool(pool: &Path) -> io::Result<Option<(Marker, u64)>> {
+    let inode = fs::metadata(pool)?.ino();
+    Ok(marker::read(pool)
+        .map_err(io::Error::other)?
+        .map(|marker| (marker, inode)))
 }
 
 fn bad_metadata(spec: &ReplicaSpec) -> impl FnOnce(LoadError<io::Error>) -> OpenError {

@@ -19,6 +19,7 @@ use super::ReplicaSpec;
 use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
 use super::thin_holes::ThinHoles;
+use super::truncation::may_be_lost;
 use crate::payload::Data;
 use crate::pool::backing::ReplicaStore;
 use crate::pool::lvm::mapped_chunks::MappedChunks;
@@ -46,6 +47,8 @@ pub(super) enum Work {
         flush: bool,
         keep: Option<ByteRange>,
     },
+    /// An empty read in place of a write that would hide a truncation. It completes as a disk failure.
+    Refused { op: u64 },
     /// A write of one metadata page of the current batch.
     Page,
     /// A read of old data for a copy-on-write snapshot.
@@ -63,7 +66,7 @@ pub(super) struct Served {
     pub(super) spec: ReplicaSpec,
     core: Replica<Data>,
     pub(super) data: Fd,
-    meta: Fd,
+    pub(super) meta: Fd,
     pub(super) files: Arc<OpenedFiles>,
     /// Block devices only: the discard granularity in bytes.
     chunk: Option<u64>,
@@ -334,6 +337,12 @@ impl Served {
         tokens: &mut impl Tokens,
     ) {
         match action {
+            DiskAction::Write { range, .. } | DiskAction::Zero { range, .. }
+                if range.end() >= self.core.size() && self.is_truncated(reactor) =>
+            {
+                let token = tokens.token(Work::Refused { op });
+                reactor.read_at(self.data, pool.take(PAGE), self.core.size(), PAGE, token);
+            }
             DiskAction::Write { range, data, fua } => {
                 self.thin_holes.note_write(range);
                 let (sync, work) = if fua {
@@ -415,12 +424,18 @@ impl Served {
         &mut self,
         now: Time,
         work: Work,
-        completion: Completion,
+        mut completion: Completion,
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
     ) -> Option<Event<Data>> {
         self.pending -= 1;
+        if matches!(work, Work::Read { .. } | Work::CowRead { .. })
+            && completion.buf.as_deref().is_some_and(may_be_lost)
+            && self.is_truncated(reactor)
+        {
+            completion.result = Err(io::ErrorKind::UnexpectedEof.into());
+        }
         if matches!(work, Work::CowRead { .. } | Work::CowWrite { .. }) {
             self.cow_io_completed(work, completion, reactor, pool, tokens);
             return None;
@@ -447,6 +462,10 @@ impl Served {
         }
         let result = self.checked(now, work, &completion);
         match (work, result) {
+            (Work::Refused { op }, _) => Some(Event::DiskDone {
+                op,
+                result: Err(DiskError::Failed),
+            }),
             (Work::Read { op, len }, Ok(())) => {
                 let mut buf = completion.buf?;
                 buf.set_len(len);

@@ -66,7 +66,9 @@ fn report(key: Key, slot: &Slot, last_error: Option<&ReplicaState>) -> ReplicaRe
         // During a retry, keep reporting the previous error.
         Slot::Opening(_) => (last_error.cloned().unwrap_or(ReplicaState::Opening), None),
         Slot::Served(served) => (
-            if served.core().superblock().failed {
+            if let Some(error) = last_error {
+                error.clone()
+            } else if served.core().superblock().failed {
                 disk_failed()
             } else {
                 ReplicaState::Ready

@@ -17,6 +17,7 @@ use super::connections::{ConnectionLimit, ConnectionPermit};
 use super::event_loop::Key;
 use super::free_space::SpaceChecks;
 use super::placement::Placement;
+use super::rescue::Finding;
 use super::resync_slots::ResyncSlots;
 use super::{MAX_DATA_THREADS, ReplicaReport, ReplicaSpec};
 use crate::channel::Detached;
@@ -44,6 +45,8 @@ pub(super) struct Shared {
     pub(super) opening: Mutex<HashMap<(PathBuf, bool), usize>>,
     pub(super) space_checks: Mutex<SpaceChecks>,
     pub(super) resync_slots: Arc<ResyncSlots>,
+    /// Has one more reference for each replica that may exist only as open descriptors.
+    pub(super) exit_guard: Arc<()>,
 }
 
 /// The means by which other threads communicate with one data thread.
@@ -71,6 +74,8 @@ pub(super) struct Handover {
 pub(super) struct Inbox {
     /// The replicas to serve or, without a spec, to close, with the generation of the [`Placement`].
     pub(super) wanted: Option<(u64, BTreeMap<Key, Option<ReplicaSpec>>)>,
+    /// The replicas to close for a fault in their files.
+    pub(super) findings: BTreeMap<Key, Finding>,
     /// The snapshot replicas to abort.
     pub(super) unwanted: BTreeSet<SnapshotReplicaKey>,
     /// The pools in which a write on another thread ran out of space.
@@ -159,6 +164,7 @@ impl Shared {
             opening: Mutex::default(),
             space_checks: Mutex::default(),
             resync_slots: Arc::default(),
+            exit_guard: Arc::default(),
         })
     }
 

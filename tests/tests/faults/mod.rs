@@ -22,6 +22,7 @@ mod dead_disk;
 mod deletion;
 mod drbd_devices;
 mod engine;
+mod file_damage;
 mod floods;
 pub(crate) mod handover;
 mod leader;

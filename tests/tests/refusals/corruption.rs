@@ -92,6 +92,13 @@ const CASES: [(&str, Corruption, Expected); 9] = [
     ),
 ];
 
+/// Keeps failed replicas in place, so that their reports can be checked.
+fn disable_rebuilds(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.kill(&["c1"])?;
+    cluster.start_one("c1", &[("STOR_REPLACE_AFTER", "0")])?;
+    cluster.wait_healthy()
+}
+
 /// Creates a volume for each name, writes data to it and detaches it.
 fn prepare(cluster: &Cluster, names: &[&'static str]) -> anyhow::Result<BTreeMap<&'static str, History>> {
     let mut histories = BTreeMap::new();
@@ -217,6 +224,7 @@ fn check_replacement(cluster: &Cluster, name: &str, history: &History) -> anyhow
 #[test]
 fn corrupt_metadata_is_detected_and_loses_no_acknowledged_write() -> anyhow::Result<()> {
     cluster::with(|cluster| {
+        disable_rebuilds(cluster)?;
         let names: Vec<&'static str> = CASES.iter().map(|(name, ..)| *name).collect();
         let histories = prepare(cluster, &names)?;
         let files: BTreeMap<&str, _> = names
@@ -273,6 +281,7 @@ fn corrupt_metadata_is_detected_and_loses_no_acknowledged_write() -> anyhow::Res
 #[test]
 fn volume_is_not_served_until_a_valid_superblock_is_restored() -> anyhow::Result<()> {
     cluster::with(|cluster| {
+        disable_rebuilds(cluster)?;
         let histories = prepare(cluster, &["db1"])?;
         let volume = Volume::of(cluster, "db1");
         let mut saved = Vec::new();

@@ -49,6 +49,8 @@ pub struct NodeReport {
     pub missing: BTreeSet<SnapshotId>,
     /// Replicas that recovered from damaged metadata when they were opened.
     pub repaired: Vec<(VolumeId, ReplicaId)>,
+    /// Replicas whose files are missing or permanently unusable.
+    pub(crate) unrecoverable: Arc<BTreeSet<(VolumeId, ReplicaId)>>,
     /// Pools in which the node has made a repair.
     pub repaired_pools: Vec<String>,
     /// Space in the node's state directory. `None` for a satellite of release 0.1.0.
@@ -69,6 +71,18 @@ pub struct NodeReport {
     pub revoked: RevokedKeys,
     /// The part of the status that belongs to no volume, without its counters.
     pub(crate) node_state: Arc<Status>,
+}
+
+fn set_member<T: Clone + Ord>(set: &mut Arc<BTreeSet<T>>, item: T, is_member: bool) {
+    // The previous report shares the set, so a write copies it.
+    if set.contains(&item) == is_member {
+        return;
+    }
+    if is_member {
+        Arc::make_mut(set).insert(item);
+    } else {
+        Arc::make_mut(set).remove(&item);
+    }
 }
 
 impl NodeReport {
@@ -97,6 +111,7 @@ impl NodeReport {
                 copies: self.copies.clone(),
                 missing: self.missing.clone(),
                 repaired: self.repaired.clone(),
+                unrecoverable: Arc::clone(&self.unrecoverable),
                 ..Self::without_volumes(node, at, time)
             },
             None => Self {
@@ -136,6 +151,7 @@ impl NodeReport {
             backup_jobs: jobs.filter_map(|job| Some((job.id.parse().ok()?, job))).collect(),
             missing: BTreeSet::new(),
             repaired: Vec::new(),
+            unrecoverable: Arc::default(),
             repaired_pools,
             state_directory: status.state_directory,
             disks: status.disks,
@@ -154,10 +170,12 @@ impl NodeReport {
         let is_repaired = |replica: &ReplicaStatus| !replica.repaired.is_empty();
         let mut repairs_changed = changed.iter().any(is_repaired);
         for key in removed.iter().filter_map(|one| key(&one.volume_id, one.replica)) {
+            set_member(&mut self.unrecoverable, key, false);
             repairs_changed |= self.replicas.remove(&key).as_deref().is_some_and(is_repaired);
         }
         for replica in changed {
             if let Some(key) = key(&replica.volume_id, replica.replica) {
+                set_member(&mut self.unrecoverable, key, replica.unrecoverable);
                 repairs_changed |= self
                     .replicas
                     .insert(key, replica)
@@ -176,7 +194,7 @@ impl NodeReport {
         for id in removed.iter().filter_map(|one| one.volume_id.parse().ok()) {
             self.engine_builds
                 .remove(self.engines.remove(&VolumeId(id)).as_deref());
-            self.set_open_secondary(VolumeId(id), false);
+            set_member(&mut self.open_secondaries, VolumeId(id), false);
         }
         for mut engine in changed {
             if let Ok(id) = engine.volume_id.parse() {
@@ -184,25 +202,12 @@ impl NodeReport {
                 engine.build = software::identifier(&engine.build);
                 self.engine_builds.add(&engine);
                 let is_open = engine.attachment != 0 && engine.device_use() == DeviceUse::Open;
-                self.set_open_secondary(VolumeId(id), is_open);
+                set_member(&mut self.open_secondaries, VolumeId(id), is_open);
                 let earlier = self
                     .engines
                     .insert(VolumeId(id), engine_counters::validated(engine));
                 self.engine_builds.remove(earlier.as_deref());
             }
-        }
-    }
-
-    fn set_open_secondary(&mut self, volume: VolumeId, is_open: bool) {
-        // The previous report shares the set, so a write copies it.
-        if self.open_secondaries.contains(&volume) == is_open {
-            return;
-        }
-        let open = Arc::make_mut(&mut self.open_secondaries);
-        if is_open {
-            open.insert(volume);
-        } else {
-            open.remove(&volume);
         }
     }
 

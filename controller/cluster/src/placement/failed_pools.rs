@@ -54,7 +54,7 @@ pub struct Failures {
     pub failed: BTreeSet<(String, String)>,
     /// The failed pools whose replicas are rebuilt now.
     pub due: BTreeSet<(String, String)>,
-    /// Replicas that were lost with replaced storage, and their nodes.
+    /// Replicas that are damaged or were lost with replaced storage, and their nodes.
     pub lost: BTreeMap<(VolumeId, ReplicaId), String>,
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_catalogue::Action;
+use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::load::pool_failure::{self, PoolCondition};
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::Volume;
@@ -11,7 +12,7 @@ use crate::cluster::{Cluster, ClusterError, ReadView};
 use crate::observed::Observations;
 use crate::placement;
 use crate::placement::evacuation::{self, EvacuationAction, Step};
-use crate::placement::failed_pools::{Failures, has_failed};
+use crate::placement::failed_pools::{Failures, failure, has_failed};
 
 /// Maximum number of replicas that are replaced at the same time. Each replacement is a full copy.
 const MAX_CONCURRENT_REBUILDS: usize = 16;
@@ -78,6 +79,9 @@ pub async fn failures(cluster: &Cluster, view: &mut ReadView) -> Result<Failures
     let conditions = pool_failure::conditions(view.rows()).await?;
     let lost = pool_failure::lost_replicas(view.rows()).await?;
     let mut failures = Failures::find(&conditions, lost, &view.observations);
+    if cluster.policy.replace_after.is_some() {
+        add_damaged(view, &mut failures).await?;
+    }
     if !failures.failed.is_empty() && cluster.grace_period_over() {
         let nodes = load::nodes(view.rows()).await?;
         let pools = load::pools(view.rows()).await?;
@@ -94,6 +98,38 @@ pub async fn failures(cluster: &Cluster, view: &mut ReadView) -> Result<Failures
         );
     }
     Ok(failures)
+}
+
+/// Adds the replicas whose files are missing or unusable in a pool that works. Waiting does not bring them back.
+async fn add_damaged(view: &mut ReadView, failures: &mut Failures) -> Result<(), ClusterError> {
+    let observed = view.observations.clone();
+    let reported = observed
+        .nodes()
+        .flat_map(|(_, report)| report.unrecoverable.iter());
+    let ids: BTreeSet<String> = reported.map(|(volume, _)| volume.to_string()).collect();
+    if ids.is_empty() || load::feature_version(view.rows()).await? < DATA_GUARDS {
+        return Ok(());
+    }
+    for volume in load::volumes(view.rows(), &Vec::from_iter(ids)).await? {
+        for (id, member) in &volume.row.replicas {
+            let is_damaged = observed
+                .replica(&member.node, volume.row.volume, *id)
+                .is_some_and(|one| one.unrecoverable);
+            let pool_works = volume
+                .locations
+                .get(id)
+                .is_some_and(|at| failure(&observed, &member.node, &at.pool).is_none());
+            // The catalogue lets no in-sync replica be replaced while that would decide a mismatch (C2).
+            let is_disputed =
+                volume.describe_mismatches().is_some() && volume.row.in_sync().any(|one| one == *id);
+            if is_damaged && pool_works && !is_disputed {
+                failures
+                    .lost
+                    .insert((volume.row.volume, *id), member.node.clone());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Records when pools fail and recover, so that the delay before a rebuild survives a change of leader.

@@ -6,6 +6,7 @@
 
 mod activity;
 mod chunks;
+mod file_watch;
 mod jobs;
 mod pool_replacement;
 mod pool_state;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -64,6 +65,8 @@ pub(super) struct Slot {
     /// The replicas in the pool that are not in the desired state, or `None` before the first scan.
     pub(super) search: Option<Search>,
     pub(super) probe_threads: Arc<Semaphore>,
+    /// The last check of the replicas' files, and its start.
+    pub(super) file_check: Option<(Instant, JoinHandle<()>)>,
 }
 
 impl Slot {
@@ -83,6 +86,7 @@ impl Slot {
             measured: None,
             remove: Vec::new(),
             search: None,
+            file_check: None,
             probe_threads: Arc::new(Semaphore::new(MAX_PROBE_THREADS)),
         }
     }

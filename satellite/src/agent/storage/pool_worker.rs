@@ -183,6 +183,7 @@ impl PoolWorker {
             ReplicaStore::Directory(_) | ReplicaStore::Thin(_) => None,
         });
         let storage_failed = obstacle.as_ref().is_some_and(PoolError::is_storage_failure);
+        pool.set_locked(!storage_failed)?;
         // Write nothing if the path no longer leads to the pool that was opened.
         let replaced = obstacle.as_ref().is_some_and(is_replaced);
         let lvm_unresponsive = obstacle.as_ref().is_some_and(is_lvm_unresponsive);

@@ -74,10 +74,9 @@ impl Storage {
                 && !self.abandoned.contains(&key)
                 && let Some(report) = server.report_of(key)
                 && report.state == ReplicaState::Ready
-                && let (Some(files), Some(about)) = (report.files, report.superblock)
+                && let Some(check) = server.file_check(&report)
             {
-                let test =
-                    move |_: &ReplicaStore| files.check(about.size).is_ok() && files.test(about.size).is_ok();
+                let test = move |_: &ReplicaStore| check.is_intact() && check.is_readable();
                 self.start_test(tests, &wanted.pool, (key.1, None), test);
             }
         }

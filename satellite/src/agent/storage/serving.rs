@@ -97,6 +97,7 @@ impl Storage {
 
     /// Polls the replica server. Returns whether anything changed.
     pub fn poll_server(&mut self) -> Result<bool, InventoryError> {
+        self.watch_files();
         let transfers_changed = self.advance_transfers();
         self.unrecorded
             .extend(self.server.iter().flat_map(Server::take_changed_reports));

@@ -28,7 +28,7 @@ pub struct Pool {
     marker: Marker,
     drive: Drive,
     snapshots: SnapshotMethod,
-    _lock: File,
+    lock: Option<File>,
 }
 
 impl Pool {
@@ -95,8 +95,20 @@ impl Pool {
             marker,
             drive: Drive::under(path, &metadata),
             snapshots,
-            _lock: lock,
+            lock: Some(lock),
         })
+    }
+
+    /// Releases the lock on the directory, or takes it again.
+    pub fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {
+        if !locked {
+            self.lock = None;
+        } else if self.lock.is_none() {
+            let path = self.path().to_owned();
+            let lock = replica_files::lock(&path).map_err(|source| system("lock", &path, source))?;
+            self.lock = Some(lock.ok_or(PoolError::Locked { path })?);
+        }
+        Ok(())
     }
 
     /// The pool's directory.

@@ -97,6 +97,11 @@ impl Metadata {
         &self.superblock
     }
 
+    /// Treats the disk as having failed (R15), for a replica that was closed before it could store that.
+    pub fn assume_disk_failed(&mut self) {
+        self.superblock.failed = true;
+    }
+
     /// Returns the pages that had a corrupt copy, in the order of the file.
     pub fn corrupt_pages(&self) -> &[CorruptPage] {
         &self.corrupt
