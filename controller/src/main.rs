@@ -97,6 +97,15 @@ enum Commands {
         #[command(flatten)]
         policy: PolicyArgs,
     },
+    /// Replace the damaged catalogue of this stopped controller with a copy from another controller
+    #[command(after_help = "Example:\n  stor-controller repair --config /etc/stor/controller.toml")]
+    Repair {
+        #[command(flatten)]
+        storage: StorageArgs,
+        /// Peer address of another controller, https://HOST:PORT [default: the recorded addresses]
+        #[arg(long, value_delimiter = ',', value_parser = address::peer)]
+        seed: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -188,6 +197,7 @@ impl Commands {
                 drop(identity.into_setup()?.addresses()?);
             }
             Self::Run { network, .. } => Addresses::from(network).check()?,
+            Self::Repair { .. } => {}
         }
         timeouts()?;
         slowness().map(drop)
@@ -284,7 +294,7 @@ fn main() -> ExitCode {
     // `init` or `join`. rustls warns about every unexpected message, which any client that reaches a port can
     // send.
     let default_filter = match cli.command {
-        Commands::Init { run: false, .. } | Commands::Join { run: false, .. } => {
+        Commands::Init { run: false, .. } | Commands::Join { run: false, .. } | Commands::Repair { .. } => {
             "info,openraft=off,rustls=error"
         }
         Commands::Init { .. } | Commands::Join { .. } | Commands::Run { .. } => {
@@ -358,6 +368,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
     let timing = Timing::default().slowed(slowness()?);
     let timeouts = timeouts()?;
     match command {
+        Commands::Repair { storage, seed } => Ok(restore::repair(&storage.dir, &seed).await?),
         Commands::Init {
             storage,
             identity,

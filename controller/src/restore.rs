@@ -1,5 +1,5 @@
 //! Catalogue restore (`stor-controller init --restore`): creates a new single-controller cluster from a
-//! backup.
+//! backup. Also the entry point of `stor-controller repair`, which restores one catalogue from its peers.
 //!
 //! Guarantees:
 //! * A backup is rejected if it is corrupt, comes from a newer version, or belongs to a cluster whose
@@ -38,6 +38,9 @@ pub enum FailedRestore {
     /// The directory's settings are unusable.
     #[error(transparent)]
     Settings(#[from] SettingsError),
+    /// The catalogue cannot be restored from another controller.
+    #[error(transparent)]
+    Repair(#[from] stor_raft::RepairError),
     /// The new cluster cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -94,6 +97,19 @@ pub async fn restore(
     credentials::create_ca(dir, ca_file).map_err(StartError::from)?;
     begin_timeline(dir, &settings, &description, timing).await?;
     Ok((settings.complete(dir)?, description))
+}
+
+/// Replaces the damaged catalogue in `dir`. Not cancel-safe: repeat an interrupted repair.
+pub async fn repair(dir: &Path, seeds: &[String]) -> Result<(), FailedRestore> {
+    let settings = Settings::load(dir)?;
+    let creds = credentials::open(dir, &settings.subject()).map_err(StartError::from)?;
+    let seeds: Vec<_> = seeds
+        .iter()
+        .map(|seed| stor_pki::host_and_port(seed).to_owned())
+        .collect();
+    let done = stor_raft::repair::<Catalogue>(dir, settings.id, &creds.trust, &seeds).await?;
+    tracing::info!(from = done.source, damaged_files = %done.kept.display(), "restored the catalogue; start the controller again");
+    Ok(())
 }
 
 fn file_error(path: &Path, source: std::io::Error) -> BackupError {

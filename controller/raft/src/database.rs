@@ -117,6 +117,17 @@ pub(crate) async fn open_immutable(path: &Path, kind: Kind) -> Result<SqliteConn
     Ok(conn)
 }
 
+/// Checks a catalogue that may be in use. A new connection has no cached pages that could hide damage.
+pub(crate) async fn verify_catalogue(path: &Path) -> Result<(), DatabaseError> {
+    // `check_header` is left out: closing any descriptor of the file would drop this process's SQLite locks.
+    let options = options(path).read_only(true);
+    let mut conn = SqliteConnection::connect_with(&options)
+        .await
+        .map_err(sqlite(path))?;
+    let checked = check(&mut conn, path, CATALOGUE).await;
+    checked.and(conn.close().await.map_err(sqlite(path)))
+}
+
 /// Checks the file header before SQLite opens the file, to distinguish a corrupt header from another
 /// application's database.
 fn check_header(path: &Path) -> Result<(), DatabaseError> {
@@ -149,7 +160,7 @@ fn check_header(path: &Path) -> Result<(), DatabaseError> {
 }
 
 async fn check(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(), DatabaseError> {
-    let findings: String = sqlx::query_scalar("PRAGMA quick_check(1)")
+    let findings: String = sqlx::query_scalar("PRAGMA integrity_check(1)")
         .fetch_one(&mut *conn)
         .await
         .map_err(sqlite(path))?;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{BoxStream, StreamExt as _};
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesResponse, VoteRequest};
 use serde::Serialize;
@@ -189,6 +190,21 @@ impl<A: Application> Peer for PeerService<A> {
         let received = tokio::spawn(async move { node.receive_snapshot(stream).await }).await;
         let vote = received.map_err(|error| Status::internal(error.to_string()))??;
         reply(&vote)
+    }
+
+    type CopyCatalogueStream = BoxStream<'static, Result<proto::SnapshotChunk, Status>>;
+
+    async fn copy_catalogue(
+        &self,
+        request: Request<proto::Addressee>,
+    ) -> Result<Response<Self::CopyCatalogueStream>, Status> {
+        Caller::require(&request, Role::Controller)?;
+        // As above, the temporary file must not outlive its lock.
+        let node = self.node.clone();
+        let copied = tokio::spawn(async move { node.copy_for(request.into_inner()).await }).await;
+        let copied = copied.map_err(|error| Status::internal(error.to_string()))?;
+        let chunks = copied.map_err(|error| Status::aborted(error.to_string()))?;
+        Ok(Response::new(chunks.map(Ok).boxed()))
     }
 
     async fn identify(&self, _: Request<proto::Empty>) -> Result<Response<proto::Identity>, Status> {

@@ -121,7 +121,10 @@ impl From<sqlx::Error> for ClusterError {
             // This controller is shutting down or overloaded. Another controller may be able to handle the
             // request.
             sqlx::Error::PoolClosed | sqlx::Error::PoolTimedOut => Self::NotLeader,
-            error => Self::Database(error),
+            error => {
+                stor_raft::suspect_damage();
+                Self::Database(error)
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A cluster member: its storage and its Raft instance.
 
+pub(super) mod integrity;
 pub(super) mod leadership;
 pub(super) mod leadership_check;
 pub(super) mod propose;
@@ -95,7 +96,7 @@ pub(crate) struct Inner<A: Application> {
     readers: SqlitePool,
     readers_for_clients: SqlitePool,
     applied: watch::Receiver<u64>,
-    catalogue: PathBuf,
+    pub(crate) catalogue: PathBuf,
     /// Closes when the log writer and the state machine have stopped.
     released: tokio::sync::Mutex<mpsc::Receiver<()>>,
     directory: Mutex<Option<Directory>>,
@@ -263,9 +264,16 @@ impl<A: Application> Node<A> {
         }
     }
 
-    /// Waits until Raft stops on its own, as it does after a storage failure, and returns the reason. The
-    /// process should then exit, because its responses would be stale. Cancel-safe.
+    /// Waits until the catalogue is found damaged, or Raft stops on its own as it does after a storage failure.
+    /// Returns the reason. The process should then exit, because its responses would be wrong. Cancel-safe.
     pub async fn failed(&self) -> String {
+        tokio::select! {
+            damage = self.damaged() => damage,
+            reason = self.raft_stopped() => self.find_damage().await.unwrap_or(reason),
+        }
+    }
+
+    async fn raft_stopped(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
             if let Err(fatal) = &metrics.borrow_watched().running_state {

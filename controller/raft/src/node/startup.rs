@@ -32,11 +32,7 @@ pub enum OpenError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// A file is corrupt.
-    #[error(
-        "{} is corrupted: {detail}. Remove this controller from the cluster, then join it again with an \
-         empty directory and a new id. Do not restore an old copy of the directory, because it lacks \
-         entries that this controller has acknowledged", path.display()
-    )]
+    #[error("{} is corrupted: {detail}. {}", path.display(), corruption_remedy(path))]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -119,6 +115,20 @@ pub enum OpenError {
         /// The error reported by Raft.
         reason: String,
     },
+}
+
+fn corruption_remedy(path: &Path) -> String {
+    let rejoin = "Remove this controller from the cluster, then join it again with an empty directory and a new \
+        id. Do not restore an old copy of the directory, because it lacks entries that this controller has \
+        acknowledged";
+    match path.parent().filter(|_| path.ends_with("catalogue.db")) {
+        Some(dir) => format!(
+            "Restore it from the other controllers with `stor-controller repair --dir {}`. A cluster's only \
+             controller needs a backup: `stor-controller init --restore`",
+            dir.display()
+        ),
+        None => rejoin.to_owned(),
+    }
 }
 
 impl From<DatabaseError> for OpenError {

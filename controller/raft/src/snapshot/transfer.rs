@@ -10,6 +10,7 @@ use std::time::Duration;
 use stor_proto::peer as proto;
 use stor_proto::peer::peer_client::PeerClient;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -57,6 +58,23 @@ pub(crate) async fn send(
     vote: Vote,
     snapshot: Snapshot,
 ) -> Result<Vote, SendError> {
+    let (stream, reading) = chunks(to, vote, &snapshot)?;
+    let reply = client.snapshot(stream).await;
+    match reading.await {
+        Ok(Err(error)) => return Err(SendError::Read(error)),
+        Ok(Ok(())) => {}
+        Err(error) => return Err(SendError::Read(io::Error::other(error))),
+    }
+    let reply = reply.map_err(|status| SendError::Rejected(Box::new(status)))?;
+    serde_json::from_slice(&reply.into_inner().body).map_err(SendError::Response)
+}
+
+/// Starts reading a snapshot. Returns its chunks, and the task that reads them.
+pub(crate) fn chunks(
+    to: proto::Addressee,
+    vote: Vote,
+    snapshot: &Snapshot,
+) -> Result<(ReceiverStream<proto::SnapshotChunk>, JoinHandle<io::Result<()>>), SendError> {
     let file = Arc::clone(&snapshot.snapshot.file);
     let length = file.metadata().map_err(SendError::Read)?.len();
     let header = proto::SnapshotHeader {
@@ -67,14 +85,7 @@ pub(crate) async fn send(
     };
     let (chunks, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
     let reading = tokio::task::spawn_blocking(move || read_chunks(&file, length, header, &chunks));
-    let reply = client.snapshot(ReceiverStream::new(stream)).await;
-    match reading.await {
-        Ok(Err(error)) => return Err(SendError::Read(error)),
-        Ok(Ok(())) => {}
-        Err(error) => return Err(SendError::Read(io::Error::other(error))),
-    }
-    let reply = reply.map_err(|status| SendError::Rejected(Box::new(status)))?;
-    serde_json::from_slice(&reply.into_inner().body).map_err(SendError::Response)
+    Ok((ReceiverStream::new(stream), reading))
 }
 
 fn read_chunks(

@@ -14,6 +14,7 @@ mod killed;
 mod lost_log;
 mod members;
 mod pairs;
+mod repair;
 mod restart;
 mod restored;
 mod schema;

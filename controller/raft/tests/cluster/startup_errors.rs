@@ -31,7 +31,7 @@ async fn open_error(options: &Options) -> OpenError {
     error
 }
 
-async fn execute(path: &Path, statement: &'static str) {
+pub(crate) async fn execute(path: &Path, statement: &'static str) {
     let options = sqlx::sqlite::SqliteConnectOptions::new().filename(path);
     let mut conn = SqliteConnection::connect_with(&options).await.unwrap();
     sqlx::raw_sql(statement).execute(&mut conn).await.unwrap();
