@@ -240,6 +240,7 @@ mod tests {
                 action: ReplicaAction::Create { in_sync: true },
                 source: None,
                 awaits_data: true,
+                format: None,
                 import,
             };
             let store = ReplicaStore::Directory(self.0.path().to_owned());

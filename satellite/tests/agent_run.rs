@@ -145,6 +145,7 @@ impl World {
             delete: false,
             source: None,
             awaits_data: false,
+            format: None,
             import: None,
         }
     }

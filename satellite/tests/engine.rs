@@ -91,6 +91,7 @@ impl Storage {
                 cache: CacheId(Uuid::new_v4()),
                 source: None,
                 downloaded: false,
+                format: None,
                 snapshots: std::collections::BTreeSet::new(),
             };
             let peers = Peers::default();

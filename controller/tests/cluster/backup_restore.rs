@@ -395,6 +395,7 @@ async fn newer_volume_is_locked_and_adopted_at_highest_view() {
             stored_epoch: epoch,
             stored_config: config,
             stored: Some(Stored {
+                format: None,
                 fence_epoch: epoch,
                 size_bytes: size,
                 lineage: lineage.clone(),

@@ -364,6 +364,7 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
             allocated_bytes: 4096,
             stored_epoch: fake.stored_epoch,
             stored: desired.keep.then(|| Stored {
+                format: None,
                 fence_epoch: fake.stored_epoch,
                 size_bytes: replica.size_bytes,
                 lineage: replica.lineage.clone(),

@@ -229,6 +229,46 @@ pub struct Superblock {
     pub maps: Vec<Option<(ReplicaId, ConfigSeq)>>,
     /// The latest milestone that the replica received while in sync (R11).
     pub milestone: Milestone,
+    /// A copy of the catalogue's record, for an adoption. Releases up to 0.2.0 drop it when they write the page.
+    pub format: Option<DataFormat>,
+}
+
+/// How clients interpret a replica's data. The protocol does not use it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DataFormat {
+    sector_size: u32,
+    wrapped_key: String,
+}
+
+impl DataFormat {
+    /// Maximum length of a wrapped key in bytes, which leaves the superblock room to grow.
+    pub const MAX_WRAPPED_KEY: usize = 1024;
+
+    /// Returns `None` for values that a superblock cannot hold.
+    pub fn new(sector_size: u32, wrapped_key: String) -> Option<Self> {
+        (sector_size != 0 && wrapped_key.len() <= Self::MAX_WRAPPED_KEY).then_some(Self {
+            sector_size,
+            wrapped_key,
+        })
+    }
+
+    /// The logical sector size in bytes.
+    pub fn sector_size(&self) -> u32 {
+        self.sector_size
+    }
+
+    /// The wrapped key; empty if the volume is not encrypted.
+    pub fn wrapped_key(&self) -> &str {
+        &self.wrapped_key
+    }
+
+    fn decode(from: &mut Reader<'_>) -> Option<Self> {
+        let (sector_size, length) = (from.u32()?, from.u16()?);
+        Self::new(
+            sector_size,
+            str::from_utf8(from.0.get(..length.into())?).ok()?.to_owned(),
+        )
+    }
 }
 
 /// The reason why a replica's metadata is unusable.
@@ -279,6 +319,16 @@ impl Superblock {
         out.extend(self.loss.op.0.to_le_bytes());
         // Pages written without this field have zeroes here, which means no milestone.
         out.extend(self.milestone.0.to_le_bytes());
+        // A sector size of zero means that no format is recorded.
+        if let Some(format) = &self.format {
+            out.extend(format.sector_size.to_le_bytes());
+            out.extend(
+                u16::try_from(format.wrapped_key.len())
+                    .unwrap_or(u16::MAX)
+                    .to_le_bytes(),
+            );
+            out.extend(format.wrapped_key.as_bytes());
+        }
         out
     }
 
@@ -304,6 +354,7 @@ impl Superblock {
             in_sync: Vec::new(),
             maps: Vec::new(),
             milestone: Milestone(0),
+            format: None,
         };
         let (count, rest) = from.0.split_first()?;
         from.0 = rest;
@@ -317,6 +368,7 @@ impl Superblock {
         }
         superblock.loss.op = OpId(from.u64()?);
         superblock.milestone = Milestone(from.u64()?);
+        superblock.format = DataFormat::decode(&mut from);
         Some(superblock)
     }
 
@@ -335,6 +387,7 @@ impl Superblock {
             failures: 0,
             maps: vec![None; SLOTS],
             milestone: Milestone(1),
+            format: None,
         }
     }
 }

@@ -7,6 +7,7 @@ use stor_attach_token::{Keyring, PublicKey, TrustedKey};
 use stor_proto::satellite as proto;
 use stor_replication::engine::{SnapshotTask, Timeouts};
 use stor_replication::ids::{Lineage, ReplicaId, ScrubRun, VolumeId};
+use stor_replication::metadata_format::DataFormat;
 use stor_replication::scrub::ScrubTask;
 
 use crate::engine_control::Limits;
@@ -75,6 +76,8 @@ pub struct DesiredReplica {
     pub awaits_data: bool,
     /// The phase of that import.
     pub import: Option<ImportPhase>,
+    /// The format to record in the superblock.
+    pub format: Option<DataFormat>,
 }
 
 /// The phase of the import that fills a replica.
@@ -318,6 +321,9 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
                     ImportPhase::Sent { checksum }
                 }
             }),
+        format: from
+            .format
+            .and_then(|format| DataFormat::new(format.sector_size, format.wrapped_key)),
         volume_name: from.volume_name,
         pool: from.pool,
         size: volume_row::size(from.size_bytes)?,

@@ -411,6 +411,7 @@ pub(super) fn is_no_space(event: &Event<Data>) -> bool {
         | Event::SnapshotDone { .. }
         | Event::Grown { .. }
         | Event::DiskResponsive
+        | Event::Format(_)
         | Event::SpaceAvailable
         | Event::Closing
         | Event::Tick => None,

@@ -455,6 +455,7 @@ impl Loop<'_> {
         self.slots.insert(key, Slot::Served(Box::new(served)));
         self.last_errors.remove(&key);
         self.rescues.remove(&key);
+        self.record_format(key);
         self.grow_if_wanted(key);
         Ok(())
     }

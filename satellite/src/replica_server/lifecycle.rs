@@ -113,7 +113,15 @@ impl Loop<'_> {
             self.abort_cow(key, "the replica is being reopened", None);
             self.close_when_idle(key);
         }
+        self.record_format(key);
         self.grow_if_wanted(key);
+    }
+
+    /// Brings the format in a served replica's superblock up to date.
+    pub(super) fn record_format(&mut self, key: Key) {
+        if let Some(format) = self.wanted.get(&key).and_then(|spec| spec.format.clone()) {
+            self.step(key, Event::Format(format));
+        }
     }
 
     fn remove_replica(&mut self, key: Key) {

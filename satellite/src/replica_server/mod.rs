@@ -50,7 +50,7 @@ use thiserror::Error;
 
 use stor_attach_token::Keyring;
 use stor_replication::ids::{CacheId, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
-use stor_replication::metadata_format::Superblock;
+use stor_replication::metadata_format::{DataFormat, Superblock};
 
 use self::shared::{Shared, lock};
 use crate::desired::snapshots::SnapshotReplicaKey;
@@ -78,6 +78,8 @@ pub struct ReplicaSpec {
     pub size: u64,
     /// The lineage that the replica must belong to.
     pub lineage: Lineage,
+    /// The format to record. With `None`, the replica keeps its record.
+    pub format: Option<DataFormat>,
     /// Whether to create the replica if its files do not exist. `Some(true)` creates an empty in-sync
     /// replica. `Some(false)` creates one that needs a full resync. With `None`, absent files are reported as
     /// [`ReplicaState::Missing`].
@@ -165,6 +167,8 @@ pub struct SuperblockInfo {
     pub in_sync: Vec<ReplicaId>,
     /// The last stored milestone. Zero while an engine is connected, because changes are not reported.
     pub milestone: Milestone,
+    /// The recorded format.
+    pub format: Option<DataFormat>,
 }
 
 impl From<&Superblock> for SuperblockInfo {
@@ -175,6 +179,7 @@ impl From<&Superblock> for SuperblockInfo {
             lineage: superblock.lineage,
             in_sync: superblock.in_sync.clone(),
             milestone: superblock.milestone,
+            format: superblock.format.clone(),
         }
     }
 }

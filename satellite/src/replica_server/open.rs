@@ -177,7 +177,10 @@ fn create_data(spec: &ReplicaSpec, data: &Path, progress: &RestoreProgress) -> R
 /// by zeroes for the dirty map, so that setting a bit for the first time never has to allocate space.
 pub(super) fn first_pages(spec: &ReplicaSpec, in_sync: bool) -> (Vec<u8>, u64) {
     let member = in_sync.then_some(spec.replica);
-    let superblock = Superblock::fresh(spec.size, spec.lineage, spec.cache, member);
+    let superblock = Superblock {
+        format: spec.format.clone(),
+        ..Superblock::fresh(spec.size, spec.lineage, spec.cache, member)
+    };
     let page = encode_page(
         PageId::Superblock,
         spec.volume,

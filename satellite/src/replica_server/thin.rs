@@ -215,6 +215,7 @@ mod tests {
             create: None,
             source: None,
             downloaded: false,
+            format: None,
             cache: CacheId::default(),
             snapshots: BTreeSet::new(),
         }

@@ -93,6 +93,7 @@ impl Node {
             create: Some(true),
             source: None,
             downloaded: false,
+            format: None,
             cache: CacheId(Uuid::from_u128(4)),
             snapshots: BTreeSet::new(),
         };

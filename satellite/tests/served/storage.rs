@@ -53,6 +53,7 @@ impl Storage {
             cache: CacheId(Uuid::new_v4()),
             source: None,
             downloaded: false,
+            format: None,
             snapshots: std::collections::BTreeSet::new(),
         };
         let ca = CertificateAuthority::generate().unwrap();

@@ -48,7 +48,7 @@ pub(crate) fn enroll(cluster: &Cluster, node: &str, extra_args: &[&str]) -> anyh
     cluster.wait_node(node, NodeState::Online)
 }
 
-fn add_storage(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
+pub(crate) fn add_storage(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     enroll(cluster, node, &[])?;
     let dir = cluster.dir().join(node).join("pool");
     storctl(

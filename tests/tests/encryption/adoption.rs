@@ -1,13 +1,17 @@
-//! An encrypted volume that is in use while the catalogue is restored from a backup that lacks it.
+//! Adoption of encrypted volumes that the catalogue does not know.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 
 use anyhow::ensure;
-use stor_tests::cluster::{self, CLIENT, CONTROLLERS};
+use stor_tests::cluster::{self, CLIENT, CONTROLLERS, STORAGE};
+use stor_tests::volume::Volume;
+use stor_tests::wait;
 
-use super::{Image, PASSPHRASE, create, install_key};
+use super::{Image, PASSPHRASE, create, install_key, key_file};
 use crate::backups::storctl;
 use crate::catalogue::commands::wait_check;
+use crate::catalogue::disks_only::{add_storage, reinstall};
 use crate::catalogue::restored::restore;
 
 #[test]
@@ -38,5 +42,66 @@ fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
         image.check(&medium)?;
         volume.detach(CLIENT)?;
         image.check_replicas(cluster, volume)
+    })
+}
+
+#[test]
+fn pools_alone_provide_the_sector_size_and_the_current_key() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let (volume, mut image) = (create(cluster, 512)?, Image::new());
+        install_key(cluster, CLIENT, PASSPHRASE)?;
+        image.write(&volume.attach_socket()?, 512, 4096)?;
+        volume.detach(CLIENT)?;
+        storctl(cluster, "volume clone db1 copy")?;
+        let (old, new) = (
+            key_file(cluster, "key", PASSPHRASE)?,
+            key_file(cluster, "new", "another")?,
+        );
+        storctl(
+            cluster,
+            &format!("volume rekey db1 --key-file {old} --new-key-file {new}"),
+        )?;
+        let key = cluster
+            .run(cluster.client().volume_details("db1"))?
+            .wrapped_key
+            .unwrap();
+        for replica in volume.get()?.replicas {
+            let meta = fs::File::open(volume.files(&replica.node)?.1)?;
+            wait::until(wait::LONG, "both superblocks have the new key", || {
+                let mut pages = [0; 8192];
+                meta.read_exact_at(&mut pages, 0)?;
+                Ok(pages
+                    .windows(key.len())
+                    .filter(|part| *part == key.as_bytes())
+                    .count()
+                    == 2)
+            })?;
+        }
+        let copy = Volume::of(cluster, "copy");
+        let volumes = [
+            (volume, volume.get()?.id, "another"),
+            (copy, copy.get()?.id, PASSPHRASE),
+        ];
+
+        cluster.kill(&["c1", "s1", "s2", "s3", CLIENT])?;
+        reinstall(cluster)?;
+        STORAGE.iter().try_for_each(|node| add_storage(cluster, node))?;
+        for (volume, id, passphrase) in volumes {
+            let (status, _, error) = cluster.storctl(&[
+                "volume",
+                "adopt",
+                volume.name,
+                "--id",
+                &id,
+                "--sector-size",
+                "4096",
+            ])?;
+            ensure!(status == 4 && error.contains("contradict"), "{status} {error}");
+            storctl(cluster, &format!("volume adopt {} --id {id}", volume.name))?;
+            install_key(cluster, CLIENT, passphrase)?;
+            image.check(&volume.attach_socket()?)?;
+            volume.detach(CLIENT)?;
+        }
+        Ok(())
     })
 }

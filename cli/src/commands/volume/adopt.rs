@@ -25,10 +25,11 @@ pub(crate) struct AdoptArgs {
     /// With --id: tenant that will own the volume [default: none]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "id")]
     tenant: Option<String>,
-    /// With --id: sector size of the volume, which its replicas do not record [default: 4096]
+    /// With --id: sector size of the volume [default: what its replicas record, or else 4096]
     #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector, requires = "id")]
     sector_size: Option<u32>,
     /// With --id: the `wrapped_key` that an encrypted volume, or one of its backups, had in JSON output
+    /// [default: what its replicas record]
     #[arg(long, value_name = "KEY", requires = "id")]
     wrapped_key: Option<String>,
 }

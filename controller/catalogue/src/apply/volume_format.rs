@@ -4,7 +4,7 @@ use stor_replication::ids::VolumeId;
 
 use super::{Apply, ApplyResult, Severity, json};
 use crate::command::VolumeFormat;
-use crate::feature_version::VOLUME_FORMATS;
+use crate::feature_version::{DATA_GUARDS, VOLUME_FORMATS};
 use crate::outcome::{Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -65,6 +65,10 @@ impl Apply<'_> {
         self.set_format(volume.row.volume, &format).await?;
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;
+        }
+        if self.feature_version >= DATA_GUARDS {
+            // The replicas record the wrapped key.
+            self.touch_replica_nodes(&volume).await?;
         }
         let message = format!("The key of volume {name} was changed.");
         self.event(Severity::Info, "volume-changed", &object, &message)

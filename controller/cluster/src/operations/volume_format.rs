@@ -7,7 +7,7 @@ use stor_catalogue::command::VolumeFormat;
 use super::{OperationError, Result};
 
 /// Maximum length of a wrapped key in bytes.
-const MAX_WRAPPED_KEY: usize = 1024;
+const MAX_WRAPPED_KEY: usize = stor_replication::metadata_format::DataFormat::MAX_WRAPPED_KEY;
 
 /// Validates a format, and returns its stored form.
 pub fn check(sector_size: Option<u32>, wrapped_key: Option<String>) -> Result<VolumeFormat> {

@@ -146,7 +146,7 @@ pub fn adoption(
         owner: owner(id, row, findings),
         replicas,
         tenant: None,
-        format: format_in_use(id, findings),
+        format: VolumeFormat::default(),
     };
     Ok(AdoptionPlan {
         steps: steps(&candidates, best, &adoption, row),
@@ -271,18 +271,6 @@ fn size(candidates: &[Candidate<'_>], current: &BTreeSet<ReplicaId>, row: Option
         .min()
         .unwrap_or(0);
     held.max(row.map_or(0, |row| row.row.size))
-}
-
-/// The format with which an engine serves the volume. Adopting it with another one would corrupt a device in use.
-fn format_in_use(id: VolumeId, findings: &Findings<'_>) -> VolumeFormat {
-    let formats = findings.engines(id).iter().map(|(_, engine)| VolumeFormat {
-        sector_size: Some(engine.sector_size).filter(|size| *size == 512),
-        wrapped_key: Some(engine.wrapped_key.clone()).filter(|key| !key.is_empty()),
-    });
-    formats
-        .into_iter()
-        .find(|format| !format.is_default())
-        .unwrap_or_default()
 }
 
 /// The attachment to keep: that of the running engine with the highest epoch, unless a replica has seen a

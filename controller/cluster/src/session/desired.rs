@@ -330,6 +330,10 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
                 awaits_data: false,
+                format: Some(proto::DataFormat {
+                    sector_size: volume.format.sector_bytes(),
+                    wrapped_key: volume.format.wrapped_key.clone().unwrap_or_default(),
+                }),
                 import: None,
             })
         })
@@ -350,6 +354,7 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         delete: !tombstone.held,
         source: None,
         awaits_data: false,
+        format: None,
         import: None,
     }
 }

@@ -85,7 +85,7 @@ pub(super) async fn adopt(
     Body(spec): Body<AdoptionRequest>,
 ) -> HandlerResult {
     let force = spec.force || options.force;
-    let format = stor_cluster::operations::volume_format::check(spec.sector_size, spec.wrapped_key.clone())?;
+    stor_cluster::operations::volume_format::check(spec.sector_size, spec.wrapped_key.clone())?;
     let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
     loop {
         let mut view = ctx.read_view().await?;
@@ -117,14 +117,13 @@ pub(super) async fn adopt(
         }
         let mut adopting = planned.map_err(|error| adoption_failure(&name, row.as_ref(), &error))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
-        if adopting.adoption.format.is_default()
-            && adopting
-                .adoption
-                .owner
-                .as_ref()
-                .is_none_or(|owner| owner.transport == "none")
-        {
-            adopting.adoption.format = format;
+        if row.is_none() {
+            adopting
+                .choose_format(&findings, spec.sector_size, spec.wrapped_key.as_deref())
+                .map_err(|error| {
+                    Failure::conflict("state", format!("cannot adopt volume {name}"))
+                        .because(error.to_string())
+                })?;
         }
         if !adopting.adoption.format.is_default() {
             let action = Action::AdoptVolume(adopting.adoption.clone());

@@ -111,6 +111,8 @@ pub enum Event<P> {
     DiskResponsive,
     /// A [`Command::CheckFreeSpace`] found free space in the pool.
     SpaceAvailable,
+    /// The format to record in the superblock.
+    Format(crate::metadata_format::DataFormat),
     /// The replica is about to be closed. It clears the dirty bits that it no longer needs, so that its next
     /// start does not treat them as the result of a crash.
     Closing,
@@ -456,6 +458,12 @@ impl<P: Clone> Replica<P> {
             Event::Grown { size } => self.grown(size),
             Event::DiskResponsive => self.store_failure(),
             Event::SpaceAvailable => self.full = false,
+            Event::Format(format) => {
+                if self.superblock.format.as_ref() != Some(&format) && !self.superblock.failed {
+                    self.superblock.format = Some(format);
+                    self.maps.touch_superblock();
+                }
+            }
             Event::Closing => self.maps.release_now(now),
             Event::Tick => {}
         }

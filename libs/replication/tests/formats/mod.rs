@@ -37,6 +37,7 @@ fn superblock() -> Superblock {
     let mut maps = vec![None; SLOTS];
     maps[1] = Some((ReplicaId(3), ConfigSeq(7)));
     Superblock {
+        format: None,
         size: SIZE,
         lineage: Lineage(Uuid::from_u128(0xabcd)),
         fence: Epoch(12),

@@ -64,6 +64,7 @@ pub(crate) fn replica_event(event: &replica::Event<Data>) -> String {
         replica::Event::Grown { size } => format!("grown to {size}"),
         replica::Event::DiskResponsive => "disk responds again".to_owned(),
         replica::Event::Closing => "closing".to_owned(),
+        replica::Event::Format(format) => format!("{format:?}"),
         replica::Event::SpaceAvailable => "space available".to_owned(),
         replica::Event::Tick => "tick".into(),
     }

@@ -242,6 +242,7 @@ mod tests {
             action: ReplicaAction::Serve,
             source: None,
             awaits_data: false,
+            format: None,
             import: None,
         };
         let volumes: Vec<_> = (0..300).map(|number| VolumeId(Uuid::from_u128(number))).collect();

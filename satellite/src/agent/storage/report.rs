@@ -373,6 +373,10 @@ fn stored_metadata(about: &SuperblockInfo, pool: &str) -> proto::Stored {
         lineage: about.lineage.to_string(),
         in_sync: about.in_sync.iter().map(|replica| replica.0).collect(),
         pool: pool.to_owned(),
+        format: about.format.as_ref().map(|format| proto::DataFormat {
+            sector_size: format.sector_size(),
+            wrapped_key: format.wrapped_key().to_owned(),
+        }),
     }
 }
 

@@ -62,6 +62,7 @@ impl Storage {
             meta,
             size: wanted.size,
             lineage: wanted.lineage,
+            format: wanted.format.clone(),
             create,
             source: wanted.source.filter(|_| create.is_some()).map(|source| {
                 report

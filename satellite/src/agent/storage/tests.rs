@@ -39,6 +39,7 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         action,
         source: None,
         awaits_data: false,
+        format: None,
         import: None,
     };
     Desired {

@@ -44,6 +44,7 @@ fn spec(pool: &Path) -> ReplicaSpec {
         create: Some(true),
         source: None,
         downloaded: false,
+        format: None,
         cache: CacheId(Uuid::from_u128(4)),
         snapshots: BTreeSet::new(),
     }

@@ -276,6 +276,7 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
         action: ReplicaAction::Serve,
         source: None,
         awaits_data: false,
+        format: None,
         import: None,
     };
     desired.replicas.insert((volume(), ReplicaId(7)), replica);

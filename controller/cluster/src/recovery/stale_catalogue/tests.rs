@@ -99,6 +99,7 @@ fn replica(number: u32, at: View, fence: u64, in_sync: &[u32]) -> ReplicaStatus 
         stored_epoch: at.epoch.0,
         stored_config: at.config.0,
         stored: Some(Stored {
+            format: None,
             fence_epoch: fence,
             size_bytes: 8192,
             lineage: Uuid::from_u128(2).to_string(),
