@@ -85,7 +85,9 @@ impl Engine {
                     self.report(stream)?;
                 }
                 ToEngine::Outcome { .. } => self.has_outcome = true,
-                ToEngine::HandOver => panic!("this engine has not announced the feature"),
+                ToEngine::HandOver | ToEngine::ResyncNow => {
+                    panic!("this engine has not announced the feature")
+                }
                 ToEngine::Stop if self.name().starts_with("deaf") => {}
                 ToEngine::Stop => {
                     send(
@@ -121,6 +123,7 @@ impl Engine {
             scrub: None,
             faults: Vec::new(),
             io_wait_seconds: 0,
+            resync_delays: Vec::new(),
             heartbeat: 0,
             clients: None,
             replicas: Vec::new(),

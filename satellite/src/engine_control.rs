@@ -48,8 +48,12 @@ impl Features {
     /// The engine understands [`ToEngine::HandOver`], and takes over connections with `--client`.
     pub const HANDOVER: Self = Self(1 << 2);
 
+    /// The engine understands [`ToEngine::ResyncNow`].
+    pub const RESYNC_NOW: Self = Self(1 << 3);
+
     /// Every feature of this version.
-    pub const SUPPORTED: Self = Self(Self::HEARTBEAT.0 | Self::ENCRYPTION.0 | Self::HANDOVER.0);
+    pub const SUPPORTED: Self =
+        Self(Self::HEARTBEAT.0 | Self::ENCRYPTION.0 | Self::HANDOVER.0 | Self::RESYNC_NOW.0);
 
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
@@ -122,6 +126,8 @@ pub enum ToEngine {
     /// Like `Stop`, but fail no request: leave new ones to the next engine, and send each NBD connection in a
     /// [`FromEngine::Client`]. The engine continues to serve if it cannot drain within [`DRAIN_TIMEOUT`].
     HandOver,
+    /// End the [`Report::resync_delays`].
+    ResyncNow,
 }
 
 /// The protocol state of an NBD connection that passes to the next engine. It has no unanswered request.
@@ -254,6 +260,7 @@ pub struct SecondaryAttachment {
 /// A message from the engine to the agent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[expect(clippy::large_enum_variant, reason = "nearly every message is a report")]
 pub enum FromEngine {
     /// The first message on every connection, sent again after a promotion. Carries the FUSE descriptor, if
     /// there is one.
@@ -339,6 +346,9 @@ pub struct Report {
     /// Replicas that delay or block the volume's I/O.
     #[serde(default, skip_serializing_if = "is_default")]
     pub faults: Vec<Fault>,
+    /// The replicas whose resync is delayed after repeated failures, with the remaining seconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resync_delays: Vec<(ReplicaId, u64)>,
     /// Age of the oldest unanswered client request.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_wait_seconds: u32,

@@ -8,7 +8,7 @@ use crate::commands::completion;
 use crate::commands::volume::{replica_table, volume_and_replicas};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::confirm;
+use crate::output::{Done, confirm};
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -46,6 +46,12 @@ pub(crate) enum ReplicaVerb {
         /// Remove it even if no other in-sync replica is reachable; data stored only on this replica is lost
         #[arg(long)]
         force: bool,
+    },
+    /// Start the resyncs of a volume that are delayed after repeated failures
+    Resync {
+        /// Volume name
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
+        volume: String,
     },
     /// Move a replica to another node or pool; the old replica is removed once the new one is in sync
     Move {
@@ -113,12 +119,32 @@ pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Fail
             };
             create_replica(context, &volume, &spec).await
         }
+        ReplicaVerb::Resync { volume } => resync(context, &volume).await,
         ReplicaVerb::Remove {
             volume,
             selector,
             force,
         } => remove(context, &volume, &selector, force).await,
     }
+}
+
+async fn resync(context: &Context, name: &str) -> Result<(), Failure> {
+    let plan = context.client.resync_now(name, context.dry_run).await?;
+    if context.dry_run {
+        return context.out.plan(&plan);
+    }
+    let (result, text) = if plan.steps.is_empty() {
+        (
+            "unchanged",
+            format!("volume {name} reports no delayed resync, nothing was changed"),
+        )
+    } else {
+        (
+            "resyncing",
+            format!("the resync of volume {name} is no longer delayed"),
+        )
+    };
+    context.out.done(&Done::new("volume", name, result), &text)
 }
 
 /// Finds the one replica of volume `name` that `selector` matches.

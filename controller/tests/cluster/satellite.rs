@@ -308,6 +308,7 @@ fn handle_message(
             return Some(from_satellite::Kind::RemoteResponse(remote_response(&request)));
         }
         from_controller::Kind::RemoveOrphans(_)
+        | from_controller::Kind::ResyncNow(_)
         | from_controller::Kind::FindChangedBlocks(_)
         | from_controller::Kind::ChunkRequest(_)
         | from_controller::Kind::ProbeRequest(_)

@@ -70,6 +70,9 @@ impl Counters for SnapshotReplicaStatus {
 impl Counters for EngineStatus {
     fn clear_counters(&mut self) {
         (self.counters, self.io_wait_seconds) = (None, 0);
+        for delay in &mut self.resync_delays {
+            delay.seconds = 0;
+        }
         for fault in &mut self.faults {
             (fault.latency_ms, fault.fastest_ms) = (0, 0);
         }

@@ -18,7 +18,7 @@ use super::status::SharedStatus;
 use super::storage::{JobResult, Storage};
 use super::{AgentError, ShutdownMode};
 use crate::attach::{Volumes, process, transports};
-use crate::desired::{Accepted, Desired, Store, StoreError};
+use crate::desired::{Accepted, Desired, Store, StoreError, volume_row};
 use crate::pool::disk::lsblk::{Disk, ScanOptions};
 use crate::pool::disk::scan_cache::DiskScanCache;
 use crate::pool::mounts::{self, Mount};
@@ -224,6 +224,11 @@ impl Node {
                 Command::Probe(request, responses) => {
                     status_changed = false;
                     self.storage.probe(request, responses);
+                }
+                Command::ResyncNow(request) => {
+                    if let Ok(volume) = volume_row::volume_id(&request.volume_id) {
+                        self.volumes.resync_now(volume);
+                    }
                 }
                 Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}

@@ -183,6 +183,8 @@ pub enum Command {
     Chunk(proto::ChunkRequest, mpsc::Sender<proto::FromSatellite>),
     /// Probe the replicas of a volume, and send the response to this channel.
     Probe(proto::ProbeRequest, mpsc::Sender<proto::FromSatellite>),
+    /// Start the delayed resyncs of a volume.
+    ResyncNow(proto::ResyncNow),
     /// Run these backup jobs and no others.
     SetBackupJobs(proto::BackupJobs),
     /// Stop acting as the node, because another machine has the same identity.
@@ -546,6 +548,9 @@ impl Session {
             Some(FromController::ProbeRequest(request)) => {
                 self.forward_command(Command::Probe(request, connection.outgoing.clone()))
                     .await
+            }
+            Some(FromController::ResyncNow(request)) => {
+                self.forward_command(Command::ResyncNow(request)).await
             }
             Some(FromController::CheckRequest(request)) => {
                 if let Some(checker) = &self.checker {

@@ -98,6 +98,7 @@ struct Volume {
     status: watch::Receiver<Option<proto::EngineStatus>>,
     /// The engine has a replica of this node in its in-sync set, and could continue without it.
     uses_local_replica: watch::Receiver<bool>,
+    resync_now: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -145,11 +146,13 @@ impl Volumes {
             self.halt.subscribe(),
             (status_sender, uses_local_replica_sender),
         );
+        let resync_now = Arc::clone(&task.resync_now);
         let task = tokio::spawn(task.run(adopted));
         let entry = Volume {
             wanted,
             status,
             uses_local_replica,
+            resync_now,
             task,
         };
         self.tasks.insert(volume, entry);
@@ -194,6 +197,13 @@ impl Volumes {
                 let wanted = Wanted::Engine(Box::new(engine.clone()));
                 self.start(volume, wanted, running.get(&volume).copied());
             }
+        }
+    }
+
+    /// Has a volume's engine start its delayed resyncs.
+    pub fn resync_now(&self, volume: VolumeId) {
+        if let Some(entry) = self.tasks.get(&volume) {
+            entry.resync_now.notify_one();
         }
     }
 

@@ -101,6 +101,7 @@ impl Drop for Running {
 enum Event {
     DesiredChanged,
     HaltChanged,
+    ResyncNow,
     Link(LinkEvent),
     Exited {
         process: ProcessId,
@@ -163,6 +164,7 @@ pub(super) struct VolumeTask {
     volume: VolumeId,
     desired: watch::Receiver<Wanted>,
     halt: watch::Receiver<bool>,
+    pub(super) resync_now: Arc<tokio::sync::Notify>,
     status: watch::Sender<Option<proto::EngineStatus>>,
     /// Publishes [`VolumeTask::uses_local_replica`].
     uses_local_replica_tx: watch::Sender<bool>,
@@ -243,6 +245,7 @@ impl VolumeTask {
             volume,
             desired,
             halt,
+            resync_now: Arc::default(),
             status,
             uses_local_replica_tx,
             engine: None,
@@ -341,6 +344,7 @@ impl VolumeTask {
         tokio::select! {
             changed = self.desired.changed() => if changed.is_ok() { Event::DesiredChanged } else { Event::AgentShutdown },
             changed = self.halt.changed() => if changed.is_ok() { Event::HaltChanged } else { Event::AgentShutdown },
+            () = self.resync_now.notified() => Event::ResyncNow,
             Some(event) = self.link_events.1.recv() => Event::Link(event),
             Some((process, status)) = self.exits.1.recv() => Event::Exited { process, status },
             Some(answered) = self.requests.join_next() => match answered {
@@ -382,6 +386,16 @@ impl VolumeTask {
             Event::Key(result) => self.on_search_result(result),
             Event::Prepared(prepared) => self.change.prepared = Some(prepared),
             Event::Drbd(event) => self.on_drbd_event(event),
+            Event::ResyncNow => {
+                let feature = engine_control::Features::RESYNC_NOW;
+                if self
+                    .running
+                    .as_ref()
+                    .is_some_and(|engine| engine.features.contains(feature))
+                {
+                    self.send(&engine_control::ToEngine::ResyncNow);
+                }
+            }
             Event::Dial => self.dial(),
         }
         self.process_exit_if_drained();

@@ -128,7 +128,7 @@ impl AgentLink {
                     return Some(*config);
                 }
                 Some(ToEngine::Stop) => return None,
-                Some(ToEngine::Outcome { .. } | ToEngine::HandOver) => {}
+                Some(ToEngine::Outcome { .. } | ToEngine::HandOver | ToEngine::ResyncNow) => {}
                 None => {
                     let remaining = until.checked_duration_since(Instant::now())?;
                     if let Err(error) = reactor.wait(Some(remaining), &mut none) {

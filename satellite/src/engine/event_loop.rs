@@ -517,6 +517,7 @@ impl EventLoop {
                 self.forwarding.close();
                 self.step(Event::Stop);
             }
+            ToEngine::ResyncNow => self.step(Event::ResyncNow),
             ToEngine::HandOver => self.begin_handover(),
         }
     }

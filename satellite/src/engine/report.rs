@@ -106,6 +106,7 @@ impl EventLoop {
                 wait_reason: scrub.wait_reason.unwrap_or_default(),
             }),
             faults: self.faults(now),
+            resync_delays: self.engine.resync_delays(now),
             io_wait_seconds: u32::try_from(self.engine.longest_wait(now).as_secs()).unwrap_or(u32::MAX),
             heartbeat: if self.config.features.contains(Features::HEARTBEAT) {
                 now.0.as_secs() / HEARTBEAT.as_secs()

@@ -98,6 +98,18 @@ impl Role {
         }
     }
 
+    /// The delays in whole seconds, rounded up.
+    pub(super) fn resync_delays(&self, now: Time) -> Vec<(ReplicaId, u64)> {
+        match self {
+            Self::Primary(engine) => engine
+                .resync_delays(now)
+                .into_iter()
+                .map(|(replica, left)| (replica, left.as_secs() + 1))
+                .collect(),
+            Self::Secondary(_) => Vec::new(),
+        }
+    }
+
     /// A forwarder's requests are timed by the engine that serves them, or it reports itself suspended.
     pub(super) fn longest_wait(&self, now: Time) -> Duration {
         match self {

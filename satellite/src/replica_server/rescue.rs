@@ -100,7 +100,7 @@ impl Rescue {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(path = %spec.data.display(), %error, "closing the replica's files")
+                    tracing::warn!(path = %spec.data.display(), %error, "closing the replica's files");
                 }
             }
         }

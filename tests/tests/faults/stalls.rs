@@ -167,3 +167,36 @@ fn silence_timeout_of_a_class_reaches_an_attached_volume() -> anyhow::Result<()>
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
+
+#[test]
+fn delayed_resync_is_reported_and_started_on_request() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        let resync = || super::moving::storctl(cluster, &["replica", "resync", "db1"]);
+        let flap = || {
+            cluster.kill(&["s1"])?;
+            volume.wait_membership("s1", false)?;
+            cluster.start_again(&["s1"])
+        };
+        // The delay after the seventh failure is longer than any wait of this test.
+        for _ in 0..6 {
+            flap()?;
+            wait::until(wait::LONG, "s1 is in sync", || {
+                resync()?;
+                Ok(volume.get()?.replicas.iter().all(|replica| replica.in_sync))
+            })?;
+        }
+        flap()?;
+        let check = cluster.wait_check("RESYNC_DELAYED")?;
+        ensure!(
+            check.message.contains("next attempt is in") && check.remedy.contains("replica resync db1"),
+            "{check:?}"
+        );
+        ensure!(resync()?.contains("no longer delayed"));
+        volume.wait_in_sync()?;
+        ensure!(resync()?.contains("nothing was changed"));
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}

@@ -21,6 +21,7 @@ mod replica_steps;
 pub mod replicas;
 pub mod restore;
 mod restore_targets;
+pub mod resync;
 pub mod transfer;
 pub mod volume_create;
 pub mod volume_format;

@@ -132,6 +132,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
             "volumes_rekey",
             "volumes_replica_count",
             "volumes_resize_cancel",
+            "volumes_resync",
             "volumes_retire",
             "volumes_scrub",
             "volumes_scrub_acknowledge",

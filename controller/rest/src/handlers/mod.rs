@@ -28,6 +28,7 @@ mod rebalance;
 mod recovery;
 mod remotes;
 mod replicas;
+mod resync;
 mod rollback;
 mod schedules;
 mod scrubs;
@@ -103,6 +104,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(volume_delete::tombstones))
         .routes(routes!(volumes::replicas_of, replicas::create))
         .routes(routes!(replicas::delete))
+        .routes(routes!(resync::start))
         .routes(routes!(volumes::replicas))
         .routes(routes!(io::get))
         .routes(routes!(metrics::of_volumes))

@@ -10,6 +10,15 @@ use crate::objects::{
 };
 
 impl Client {
+    /// Starts the resyncs of a volume that are delayed after repeated failures. Returns one step for each.
+    pub async fn resync_now(&self, volume: &str, dry_run: bool) -> Result<Plan, Error> {
+        let path = format!(
+            "/api/v1/volumes/{}/resync?dry_run={dry_run}",
+            super::mutation::segment(volume)
+        );
+        self.exchange(reqwest::Method::POST, &path, None).await
+    }
+
     /// Returns what `mutation` would do, without applying it (dry run).
     pub async fn plan(&self, mutation: &Wish<'_>) -> Result<Plan, Error> {
         self.send(mutation, true).await

@@ -112,6 +112,8 @@ pub enum Event<P> {
     Scrub(Option<ScrubTask>),
     /// The timeouts of the volume's class. They also apply to pending requests.
     Timeouts(Timeouts),
+    /// Ends the delays before the next resyncs.
+    ResyncNow,
     /// Requests a clean shutdown.
     Stop,
     /// The time returned by [`Engine::deadline`] was reached.

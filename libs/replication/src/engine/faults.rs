@@ -108,6 +108,9 @@ impl<P: Payload> Engine<P> {
             Some(ReplicaFault::DiskFailed)
         } else if unreachable {
             Some(ReplicaFault::Unreachable)
+        } else if self.is_delayed(now, replica, peer) && !peer.resync_failed {
+            // The replica gets no request that could disprove its last timeout.
+            None
         } else if peer.timed_out || !peer.is_open() {
             Some(ReplicaFault::Stalled)
         } else {

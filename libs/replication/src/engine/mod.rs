@@ -301,6 +301,7 @@ impl<P: Payload> Engine<P> {
             Event::Snapshot(task) => self.snapshots.set_task(task),
             Event::Scrub(task) => self.scrubs.set_task(task),
             Event::Timeouts(timeouts) => self.set_timeouts(timeouts, out),
+            Event::ResyncNow => self.end_resync_delays(now),
             Event::Stop => self.begin_stop(now),
             Event::Tick => self.needs_advance |= now >= self.advance_at,
         }

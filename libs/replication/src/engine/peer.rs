@@ -105,6 +105,8 @@ pub(super) struct Peer<P> {
     /// grows for a flapping replica.
     pub(super) resync_at: Time,
     pub(super) resync_backoff: Duration,
+    /// The delay follows a failed resync, not a removal from the in-sync set.
+    pub(super) resync_failed: bool,
     /// The time at which the replica last joined the in-sync set under this engine.
     pub(super) joined: Option<Time>,
     /// The part of the replica's dirty map that has been read so far.
@@ -144,6 +146,7 @@ impl<P> Peer<P> {
             resync: None,
             resync_at: Time::default(),
             resync_backoff: Duration::ZERO,
+            resync_failed: false,
             joined: None,
             partial_dirty: None,
         }

@@ -1,6 +1,7 @@
 //! Resync backoff: a flapping replica waits longer before each resync, because every resync adds load to its
 //! volume.
 
+use stor_replication::engine::Event;
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, Rig, block, row};
@@ -33,6 +34,28 @@ fn resync_backoff_doubles_after_each_failure() {
     // The backoff is reset after the replica has been stable for five minutes.
     rig.run(301_000);
     assert!(seconds_until_rejoin(&mut rig) <= 1);
+}
+
+#[test]
+fn delay_is_reported_and_can_be_ended() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    for _ in 0..4 {
+        seconds_until_rejoin(&mut rig);
+    }
+    rig.write(1, block(0));
+    rig.run_if(15_000, |sent| sent.replica == A);
+    rig.decide();
+    rig.run(10_000);
+    let delays = rig.engine.resync_delays(rig.now);
+    assert!(
+        matches!(delays[..], [(B, left)] if (50..=70).contains(&left.as_secs())),
+        "{delays:?}"
+    );
+    assert_eq!(rig.engine.replica_faults(rig.now), []);
+    rig.step(Event::ResyncNow);
+    rig.run(2000);
+    rig.decide();
+    assert!(rig.row.in_sync().any(|replica| replica == B));
 }
 
 #[test]

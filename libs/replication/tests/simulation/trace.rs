@@ -128,6 +128,7 @@ pub(crate) fn engine_event(event: &engine::Event<Data>) -> String {
             format!("outcome {proposal} {} {rejection:?}", self::row(row))
         }
         engine::Event::Snapshot(task) => format!("snapshot {task:?}"),
+        engine::Event::ResyncNow => "resync now".to_owned(),
         engine::Event::Timeouts(timeouts) => format!("{timeouts:?}"),
         engine::Event::Scrub(task) => format!("scrub {task:?}"),
         engine::Event::Stop => "stop".into(),

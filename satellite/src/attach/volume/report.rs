@@ -75,6 +75,14 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .flat_map(|report| &report.faults)
             .map(fault)
             .collect(),
+        resync_delays: report
+            .iter()
+            .flat_map(|report| &report.resync_delays)
+            .map(|&(replica, seconds)| proto::ResyncDelay {
+                replica: replica.0,
+                seconds,
+            })
+            .collect(),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
         unresponsive: (task.running.as_ref())
             .and_then(Running::unresponsive_at)

@@ -217,6 +217,7 @@ impl Forwarder {
             | Event::Outcome { .. }
             | Event::Snapshot(_)
             | Event::Scrub(_)
+            | Event::ResyncNow
             | Event::Timeouts(_) => {}
         }
         self.tick_at = now + TICK_INTERVAL;

@@ -54,6 +54,10 @@ pub(super) enum Cause {
     EngineUnresponsive {
         node: String,
     },
+    ResyncDelayed {
+        node: String,
+        seconds: u64,
+    },
     /// Any other cause, with the reason given by the engine or the controller.
     Other(String),
 }
@@ -84,9 +88,18 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observat
         Operation::Resize => replicas()
             .filter_map(|id| of_growth(row, id, observed).or_else(|| of_node(row, id, observed)))
             .collect(),
-        Operation::Resync(id) => of(*id)
-            .or_else(serving)
-            .map_or_else(|| in_sync_causes().collect(), |cause| vec![cause]),
+        Operation::Resync(id) => {
+            let direct: Vec<_> = of(*id)
+                .or_else(serving)
+                .into_iter()
+                .chain(of_delay(row, *id, observed))
+                .collect();
+            if direct.is_empty() {
+                in_sync_causes().collect()
+            } else {
+                direct
+            }
+        }
         Operation::Remove(_) => serving().into_iter().chain(in_sync_causes()).collect(),
         Operation::Replica(id) => of(*id).into_iter().collect(),
     };
@@ -116,6 +129,17 @@ fn of_engine(row: &row::Volume, node: &str, observed: &Observations) -> Option<C
     } else {
         Some(Cause::SystemError { node, error })
     }
+}
+
+fn of_delay(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
+    let delay = engine(row, observed)?
+        .resync_delays
+        .iter()
+        .find(|delay| delay.replica == id.0)?;
+    Some(Cause::ResyncDelayed {
+        node: row.row.replicas.get(&id)?.node.clone(),
+        seconds: delay.seconds,
+    })
 }
 
 fn of_state_directory(node: &str, observed: &Observations) -> Option<Cause> {
@@ -257,6 +281,7 @@ impl Cause {
             Self::NodeOffline { .. } => "WAITING_FOR_NODE",
             Self::SystemError { .. } => "SYSTEM_ERROR",
             Self::EngineUnresponsive { .. } => "ENGINE_UNRESPONSIVE",
+            Self::ResyncDelayed { .. } => "RESYNC_DELAYED",
             Self::Other(_) => "VOLUME_WAITING",
         }
     }
@@ -303,6 +328,9 @@ impl Cause {
             Self::SystemError { node, error } => format!("node {node} reports: {error}"),
             Self::EngineUnresponsive { node } => {
                 format!("the engine on {node} is running but does not respond")
+            }
+            Self::ResyncDelayed { node, seconds } => {
+                format!("the replica on {node} has failed repeatedly, so the next attempt is in {seconds} s")
             }
             Self::Other(reason) => reason.clone(),
         }
@@ -365,6 +393,9 @@ impl Cause {
                  engine",
                 row.row.volume
             ),
+            Self::ResyncDelayed { node, .. } => {
+                format!("if {node} is stable again, start the resync now: storctl replica resync {name}")
+            }
             Self::Other(_) => {
                 format!(
                     "run storctl volume describe {name}, and check the satellite logs on the volume's nodes"

@@ -479,6 +479,7 @@ impl<P: Payload> Engine<P> {
             peer.record_timeout();
         }
         peer.back_off_resync(now);
+        peer.resync_failed = false;
         let reason = peer.failure(now).unwrap_or(EjectReason::Unreachable);
         self.disconnect_faulty(now, replica, reason, out);
         self.drop_pending_requests(now, replica, out);

@@ -133,6 +133,29 @@ impl<P> Peer<P> {
 }
 
 impl<P: Payload> Engine<P> {
+    /// Returns the replicas that wait only for the end of their backoff, with the remaining time.
+    pub fn resync_delays(&self, now: Time) -> Vec<(ReplicaId, Duration)> {
+        let delayed = self
+            .peers
+            .iter()
+            .filter(|(replica, peer)| self.is_delayed(now, **replica, peer));
+        delayed
+            .map(|(replica, peer)| (*replica, peer.resync_at.since(now)))
+            .collect()
+    }
+
+    pub(super) fn is_delayed(&self, now: Time, replica: ReplicaId, peer: &Peer<P>) -> bool {
+        !self.is_in_sync(replica) && peer.is_open() && peer.resync_at > now && self.can_resync(peer)
+    }
+
+    /// The backoff keeps its length, in case the replica still flaps.
+    pub(super) fn end_resync_delays(&mut self, now: Time) {
+        for peer in self.peers.values_mut() {
+            peer.resync_at = peer.resync_at.min(now);
+        }
+        self.needs_advance = true;
+    }
+
     /// Returns the progress of the running resyncs.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(replica, peer): (&ReplicaId, &Peer<P>)| {
@@ -401,6 +424,7 @@ impl<P: Payload> Engine<P> {
             return;
         }
         peer.back_off_resync(now);
+        peer.resync_failed = true;
         let fault = peer.fault;
         if let Some(fault) = fault
             .or(Some(crate::volume_row::EjectReason::Unreachable))
