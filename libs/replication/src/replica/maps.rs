@@ -92,6 +92,8 @@ pub(super) struct Maps {
     batch: Option<Batch>,
     /// The superblock was written to one copy and still has to be written to the other.
     second_copy_due: bool,
+    /// The generation that both copies of the superblock must reach.
+    overwrite_from: u64,
     /// Page writes are suspended because the disk has failed.
     suspended: bool,
 }
@@ -144,6 +146,12 @@ impl Maps {
 
     pub(super) fn stored(&self, generation: u64) -> bool {
         self.stored >= generation
+    }
+
+    /// Like [`Maps::touch_superblock`], and leaves the old content in neither copy, even during a write of it.
+    pub(super) fn overwrite_superblock(&mut self) {
+        self.touch_superblock();
+        self.overwrite_from = self.generation;
     }
 
     pub(super) fn touch_superblock(&mut self) {
@@ -549,7 +557,9 @@ impl Maps {
             self.stored = self.stored.max(batch.generation);
             // Write the superblock to both copies, so that the remaining copy is not older if one is
             // corrupted later.
-            self.second_copy_due = !self.second_copy_due && batch.pages.contains(&PageId::Superblock);
+            self.second_copy_due = !self.second_copy_due
+                && batch.generation >= self.overwrite_from
+                && batch.pages.contains(&PageId::Superblock);
             if self.second_copy_due {
                 self.pending_pages.insert(PageId::Superblock);
             }

@@ -461,7 +461,7 @@ impl<P: Clone> Replica<P> {
             Event::Format(format) => {
                 if self.superblock.format.as_ref() != Some(&format) && !self.superblock.failed {
                     self.superblock.format = Some(format);
-                    self.maps.touch_superblock();
+                    self.maps.overwrite_superblock();
                 }
             }
             Event::Closing => self.maps.release_now(now),

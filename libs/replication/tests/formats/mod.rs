@@ -15,8 +15,8 @@ use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId,
 };
 use stor_replication::metadata_format::{
-    BODY, FormatError, PAGE, PageCopy, PageId, SLOTS, Superblock, VERSION, decode_copy, decode_superblock,
-    encode_page, newest,
+    BODY, DataFormat, FormatError, PAGE, PageCopy, PageId, SLOTS, Superblock, VERSION, decode_copy,
+    decode_superblock, encode_page, newest,
 };
 use stor_replication::range::MAX_VOLUME;
 use stor_replication::replica::{LoadError, Replica};
@@ -404,5 +404,23 @@ proptest! {
         prop_assert_eq!(framed.header, header);
         prop_assert_eq!(framed.features.contains(Features::NEGOTIATION), bits & 1 == 1);
         prop_assert!(Features::SUPPORTED.contains(framed.features));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    /// Earlier releases read only the bytes before the format.
+    #[test]
+    fn data_format_round_trips_after_the_earlier_fields(size in 1..=u32::MAX, key in "[ -~]{0,1024}") {
+        let recorded = Superblock { format: Some(DataFormat::new(size, key).unwrap()), ..superblock() };
+        prop_assert!(recorded.encode().starts_with(&superblock().encode()));
+        prop_assert_eq!(read(&page(6, &superblock()), &page(7, &recorded)), Ok((7, recorded)));
+    }
+
+    #[test]
+    fn malformed_data_format_leaves_the_superblock_usable(tail in any::<Vec<u8>>()) {
+        let decoded = Superblock::decode(&[superblock().encode(), tail].concat()).unwrap();
+        prop_assert_eq!(Superblock { format: None, ..decoded }, superblock());
     }
 }

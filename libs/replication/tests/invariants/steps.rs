@@ -3,7 +3,7 @@
 use stor_replication::body::Body;
 use stor_replication::engine::{Command, Event, IoError, LinkId, Request, Start, State};
 use stor_replication::ids::{ConnId, Epoch, IoId, OpId};
-use stor_replication::metadata_format::PageId;
+use stor_replication::metadata_format::{DataFormat, PageId};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskAction};
 use stor_replication::wire::payloads::Roster;
@@ -477,4 +477,21 @@ fn parked_write_is_dropped_when_its_connection_closes() {
         1,
         "the dirty bit must stay set, because an extra copy is harmless"
     );
+}
+
+#[test]
+fn new_format_replaces_both_copies_of_one_that_is_being_stored() {
+    let mut bench = Bench::new();
+    let format = |key: &str| replica::Event::Format(DataFormat::new(512, key.to_owned()).unwrap());
+    bench.step(format("old key"));
+    bench.step(format("new key"));
+    bench.stored();
+    for second in [false, true] {
+        assert!(
+            bench.meta[&PageId::Superblock.offset(second)]
+                .windows(7)
+                .any(|part| part == b"new key")
+        );
+    }
+    assert_eq!(pages(&bench.step(format("new key"))), []);
 }
