@@ -9,7 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, deci
 use super::view_change::view_rejected;
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::command::{EvacuationMode, Placement};
-use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY, ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES};
+use crate::feature_version::{FAULT_RECOVERY, ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR};
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
@@ -91,7 +91,7 @@ impl Apply<'_> {
         };
         if ordered_replacement {
             // Only the leader knows that a replica is damaged, and may be rebuilt in its own pool.
-            let in_place = lost || self.feature_version >= DATA_GUARDS;
+            let in_place = lost || self.feature_version >= REPLICA_REPAIR;
             ensure_one_per_node(&volume, placement, replaces, in_place)?;
         }
         // A lost replica cannot take part in resolving a mismatch, so it may always be replaced. Moving an

@@ -4,7 +4,7 @@ use stor_replication::ids::VolumeId;
 
 use super::{Apply, ApplyResult, Severity, json};
 use crate::command::VolumeFormat;
-use crate::feature_version::{DATA_GUARDS, VOLUME_FORMATS};
+use crate::feature_version::{REPLICA_REPAIR, VOLUME_FORMATS};
 use crate::outcome::{Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -66,7 +66,7 @@ impl Apply<'_> {
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;
         }
-        if self.feature_version >= DATA_GUARDS {
+        if self.feature_version >= REPLICA_REPAIR {
             // The replicas record the wrapped key.
             self.touch_replica_nodes(&volume).await?;
         }

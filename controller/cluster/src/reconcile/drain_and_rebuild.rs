@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_catalogue::Action;
-use stor_catalogue::feature_version::DATA_GUARDS;
+use stor_catalogue::feature_version::REPLICA_REPAIR;
 use stor_catalogue::load::pool_failure::{self, PoolCondition};
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::Volume;
@@ -107,7 +107,7 @@ async fn add_damaged(view: &mut ReadView, failures: &mut Failures) -> Result<(),
         .nodes()
         .flat_map(|(_, report)| report.unrecoverable.iter());
     let ids: BTreeSet<String> = reported.map(|(volume, _)| volume.to_string()).collect();
-    if ids.is_empty() || load::feature_version(view.rows()).await? < DATA_GUARDS {
+    if ids.is_empty() || load::feature_version(view.rows()).await? < REPLICA_REPAIR {
         return Ok(());
     }
     for volume in load::volumes(view.rows(), &Vec::from_iter(ids)).await? {
