@@ -148,7 +148,9 @@ fn dead_file_system_is_unmounted_and_mounted_again_without_a_restart() -> anyhow
             ensure!(fs::read_dir(&dir)?.next().is_none() && mount()?);
             cluster.wait_healthy()?;
             volume.verify(&volume.attach_socket()?, &mut history)?;
-            volume.detach(CLIENT)
+            volume.detach(CLIENT)?;
+            crate::backups::storctl(cluster, "volume delete db1 --yes")?;
+            crate::backups::storctl(cluster, "pool delete p --node s1 --yes").map(drop)
         };
         let result = test();
         succeeds("umount", &["-l"], &dir)?;
