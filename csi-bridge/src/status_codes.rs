@@ -47,7 +47,7 @@ fn conflict(code: &str) -> Code {
     match code {
         "exists" => Code::AlreadyExists,
         "quota" => Code::ResourceExhausted,
-        "in-use" | "attached" | "catalogue-behind" | "too-few-in-sync" | "too-many" => {
+        "in-use" | "protected" | "attached" | "catalogue-behind" | "too-few-in-sync" | "too-many" => {
             Code::FailedPrecondition
         }
         // A concurrent request won, or an earlier request is still in progress.

@@ -8,6 +8,7 @@ mod clients;
 mod console;
 mod encryption;
 mod faults;
+mod guards;
 mod kernel;
 mod kubernetes;
 mod layout;

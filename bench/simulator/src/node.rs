@@ -54,7 +54,7 @@ impl Node {
                 available: true,
                 remedy: String::new(),
             }],
-            features: Features::SUPPORTED.bits(),
+            features: Features::SUPPORTED.without(Features::REPLICA_PROBE).bits(),
             ..Hello::default()
         }
     }

@@ -281,12 +281,8 @@ async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Fa
     .await
 }
 
-/// Deletes a snapshot and, unless `--no-wait` is set, waits until the deletion is complete.
-pub(crate) async fn remove(context: &Context, name: &Name) -> Result<(), Failure> {
-    context.client.delete_snapshot(&name.volume, &name.name).await?;
-    if context.no_wait {
-        return Ok(());
-    }
+/// Waits until the deletion of a snapshot is complete.
+pub(crate) async fn wait_until_deleted(context: &Context, name: &Name) -> Result<(), Failure> {
     wait::until(context, &format!("deletion of snapshot {name}"), || async {
         match context.client.snapshot(&name.volume, &name.name).await {
             Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
@@ -318,10 +314,11 @@ async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
         let question = format!("Snapshot {title} will be deleted. Volumes created from it are not affected.");
         confirm(&question, &format!("storctl snapshot delete {title}"))?;
     }
-    remove(context, name).await?;
+    context.client.delete_snapshot(&name.volume, &name.name).await?;
     let (result, text) = if context.no_wait {
         ("deleting", format!("snapshot {title} is being deleted"))
     } else {
+        wait_until_deleted(context, name).await?;
         ("deleted", format!("snapshot {title} deleted"))
     };
     context.out.done(&Done::new("snapshot", &title, result), &text)

@@ -105,7 +105,9 @@ impl Subject {
             Action::UndoRollBack { volume: id, .. } | Action::Detach { volume: id, .. } => {
                 volume(id, String::new())
             }
-            Action::Attach(attach) => volume(&attach.volume, on(&attach.node)),
+            Action::Attach(attach) | Action::WithdrawDetach(attach) => {
+                volume(&attach.volume, on(&attach.node))
+            }
             Action::ChangeSecondary { volume: id, node, .. } => volume(id, on(node)),
             Action::PlaceReplica {
                 volume: id,
@@ -117,6 +119,7 @@ impl Subject {
                 volume: id, replica, ..
             } => volume(id, format!(" replica {replica}")),
             Action::CordonNode { name, cordoned, .. } => named(name, format!(" cordoned={cordoned}")),
+            Action::ProtectVolume { name, protected, .. } => named(name, format!(" protected={protected}")),
             Action::SetReplicaCount { name, count, .. } => named(name, format!(" to {}", count.replicas)),
             Action::StartScrub { volume, .. }
             | Action::EndScrub { volume, .. }

@@ -58,3 +58,7 @@ pub const REPLICA_REPAIR: u32 = 12;
 /// A remote records the ID of its repository, damaged backups are recorded, and a backup can be full. A schedule's
 /// selector backs up a tenant's volume only to a remote that was granted to the tenant.
 pub const BACKUP_CHECKS: u32 = 12;
+
+/// A volume can be protected, deleted together with its snapshots, and continued from a stale replica. A detach can
+/// be withdrawn. Only the leader removes a replaced replica, and a new replica takes part in pending snapshots.
+pub const DATA_GUARDS: u32 = 12;

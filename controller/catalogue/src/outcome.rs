@@ -185,6 +185,12 @@ pub enum Rejected {
         /// The unverified volume.
         object: Object,
     },
+    /// The command would discard the data of a protected volume.
+    #[error("{object} is protected against deletion and rollback")]
+    Protected {
+        /// The protected volume.
+        object: Object,
+    },
     /// The volume's view does not allow the change.
     #[error("{rejection}")]
     View {

@@ -174,6 +174,8 @@ pub struct Volume {
     /// The volume was deleted while keeping its snapshots. It cannot be attached, and is removed with its
     /// last snapshot.
     pub deletion_deferred: bool,
+    /// The volume can be neither deleted nor rolled back.
+    pub protected: bool,
     /// Sector size and encryption.
     pub format: crate::command::VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.
@@ -349,6 +351,16 @@ impl Volume {
         }
         old.retain(|id| row.replicas.get(id).is_some_and(|member| !member.pending_removal));
         old
+    }
+
+    /// The attachment that a user has on `node`, as primary or as secondary.
+    pub fn user_attachment(&self, node: &str) -> Option<&Attachment> {
+        let is_here =
+            |one: &&Attachment| one.purpose == Purpose::User && self.row.owner.as_deref() == Some(node);
+        self.attachment
+            .as_ref()
+            .filter(is_here)
+            .or_else(|| self.secondaries.get(node))
     }
 
     /// Whether `attach` can be added as a secondary: both it and the existing attachments must be shared.

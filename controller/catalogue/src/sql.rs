@@ -280,13 +280,14 @@ statements! {
     /// Volumes with a deferred deletion and no remaining live snapshot.
     VOLUME_IDS_READY_FOR_DELETION = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' AND NOT EXISTS (\
         SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready'))";
+    SET_PROTECTED = "UPDATE volumes SET protected = ?, revision = ? WHERE id = ?";
     DEFER_VOLUME_DELETION = "UPDATE volumes SET retired = 1, revision = ? WHERE id = ?";
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
         COALESCE((SELECT c.timeouts FROM classes c WHERE c.name = v.class), '{}') AS timeouts, \
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
-        v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
+        v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
         s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited, \
         EXISTS (SELECT 1 FROM transfers t WHERE t.volume = v.id AND t.snapshot IS NULL) AS has_import \
@@ -349,6 +350,8 @@ statements! {
     CANCELLED_SIZES = "SELECT name, cancelled_size FROM volumes WHERE cancelled_size > size";
     UPDATE_REPLICA = "UPDATE replicas SET in_sync = ?, joined = ?, since = ?, reason = ?, leaving = ?, milestone = ? \
         WHERE volume = ? AND replica = ?";
+    SET_EJECTED_AT = "UPDATE replicas SET ejected_at = ? WHERE volume = ? AND replica = ?";
+    EJECTED_AT = "SELECT ejected_at FROM replicas WHERE volume = ? AND replica = ?";
     UPDATE_REPLICA_PHASE = "UPDATE replicas SET phase = ? WHERE volume = ? AND replica = ?";
     UPDATE_REPLICA_PHASES = "UPDATE replicas SET phase = ? WHERE volume = ?";
     DELETE_REPLICA = "DELETE FROM replicas WHERE volume = ? AND replica = ?";
@@ -460,6 +463,8 @@ statements! {
     MARK_FENCED = "INSERT INTO guests (volume, node, number, transport, read_only, detaching, cut_off) VALUES (?, ?, ?, ?, ?, 1, ?) \
         ON CONFLICT (volume, node) DO UPDATE SET detaching = 1, cut_off = excluded.cut_off";
     DELETE_SECONDARY = "DELETE FROM guests WHERE volume = ? AND node = ?";
+    WITHDRAW_DETACH = "UPDATE attachments SET detaching = 0 WHERE volume = ? AND number = ?";
+    WITHDRAW_SECONDARY_DETACH = "UPDATE guests SET detaching = 0 WHERE volume = ? AND number = ?";
     MARK_DETACHING = "UPDATE attachments SET detaching = 1 WHERE volume = ?";
     DELETE_ATTACHMENT = "DELETE FROM attachments WHERE volume = ?";
 

@@ -4,7 +4,6 @@
 //! are therefore checked wherever they are read.
 
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
-use stor_catalogue::command::Purpose;
 use stor_catalogue::row::Volume;
 use stor_proto::satellite::DeviceUse;
 
@@ -38,14 +37,7 @@ pub(crate) fn current_use(volume: &Volume, node: &str, observed: &Observations) 
 /// The use that `node` last reported for its current attachment, however long ago.
 pub(crate) fn last_use(volume: &Volume, node: &str, observed: &Observations) -> DeviceUse {
     let is_primary = volume.row.owner.as_deref() == Some(node);
-    let attachment = if is_primary {
-        volume
-            .attachment
-            .as_ref()
-            .filter(|one| one.purpose == Purpose::User)
-    } else {
-        volume.secondaries.get(node)
-    };
+    let attachment = volume.user_attachment(node);
     let engine = observed
         .last(node)
         .and_then(|report| report.engines.get(&volume.row.volume));

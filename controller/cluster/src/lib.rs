@@ -17,6 +17,7 @@ pub mod placement;
 pub mod policy;
 pub mod reconcile;
 pub mod recovery;
+pub mod removal_guard;
 pub mod schedule;
 pub mod security;
 pub mod session;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use stor_catalogue::is_newer_view;
 use stor_proto::Features;
 use stor_proto::satellite::{
-    BackupJobStatus, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,
+    BackupJobStatus, EngineState, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::VolumeRow;
@@ -165,6 +165,19 @@ impl Observations {
             self.now.saturating_duration_since(report.at)
         });
         silent >= LOST_AFTER
+    }
+
+    /// Whether the node, in its last report, could not remove the volume's device because it is in use.
+    pub fn is_detach_blocked(&self, node: &str, volume: VolumeId) -> bool {
+        let engine = self.last(node).and_then(|report| report.engines.get(&volume));
+        engine
+            .is_some_and(|engine| engine.state() == EngineState::Stopping && !engine.system_error.is_empty())
+    }
+
+    /// Whether a pending detach is completed without its node. A device that was in use may still be, because its
+    /// engine outlives the satellite, so only a user may force that detach.
+    pub fn is_detach_abandoned(&self, node: &str, volume: VolumeId, leader_uptime: Duration) -> bool {
+        self.is_lost(node, leader_uptime) && !self.is_detach_blocked(node, volume)
     }
 
     /// The report for a replica, if its node is online.

@@ -261,7 +261,7 @@ impl From<Box<Problem>> for Error {
             "invalid" | "smaller" | "too-large" | "too-slow" => Code::InvalidRequest,
             "no-placement" => Code::NotEnoughNodes,
             "no-room" | "quota" => Code::NoSpace,
-            "in-use" | "attached" | "detaching" => Code::InUse,
+            "in-use" | "protected" | "attached" | "detaching" => Code::InUse,
             "node-offline" | "offline" => Code::NotConnected,
             "busy" | "changed" | "name-busy" | "not-ready" => Code::Busy,
             "no-such-path" => {

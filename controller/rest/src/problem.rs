@@ -371,6 +371,7 @@ impl From<Rejected> for Failure {
                     "choose another name, or repeat the request with the settings of the existing object"
                 }
             }),
+Rejected::Protected { object } => Self::conflict("protected", title).remedy(format!("if its data is no longer needed: storctl volume set {} --no-protect", object.name)),
             Rejected::InUse { object, .. } => {
                 let name = &object.name;
                 Self::conflict("in-use", title).remedy(match object.kind {

@@ -25,6 +25,7 @@ use crate::objects::Page;
 use crate::problem::Problem;
 
 mod backup;
+mod deletion;
 mod download;
 mod endpoint;
 mod engine;

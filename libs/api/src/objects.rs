@@ -36,7 +36,7 @@ pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
     Transport,
 };
-pub use node_check::{CheckResult, NodeCheck, NodeFinding};
+pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacle};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{

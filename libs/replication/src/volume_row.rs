@@ -378,6 +378,13 @@ impl VolumeRow {
             .map(|(id, _)| *id)
     }
 
+    /// Returns whether an operator has made this stale replica the only in-sync one, and the in-sync set has not
+    /// changed since. That is recorded as a join at the next membership version, which no [`Change`] produces.
+    pub fn is_revived(&self, replica: ReplicaId) -> bool {
+        let joined = self.replicas.get(&replica).and_then(|member| member.joined);
+        joined == Some(self.view.config.next()) && self.in_sync().eq([replica])
+    }
+
     /// Returns the milestone that every in-sync replica has stored, according to the catalogue (R11).
     pub fn milestone(&self) -> Milestone {
         let members = self

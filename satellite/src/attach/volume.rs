@@ -422,6 +422,10 @@ impl VolumeTask {
             volume.row = latest.row.clone();
         }
         self.apply_row(volume);
+        if !engine.stop && self.engine.as_ref().is_some_and(|before| before.stop) {
+            // The detach was withdrawn, so no later removal of the device will clear its error.
+            self.device_error.clear();
+        }
         self.engine = Some(*engine);
     }
 

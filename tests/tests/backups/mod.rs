@@ -56,7 +56,7 @@ impl Target {
     }
 
     /// The directory of a remote that is not in S3.
-    fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.path().join("remote")
     }
 
@@ -103,7 +103,7 @@ pub(crate) fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
 }
 
 /// Runs a command that must fail with a message that contains `expected`.
-fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::Result<()> {
+pub(crate) fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::Result<()> {
     let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
     ensure!(
         status != 0 && stderr.contains(expected),

@@ -19,7 +19,7 @@ fn lose_disk(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn wait_pool(cluster: &Cluster, node: &str, state: PoolState) -> anyhow::Result<()> {
+pub(crate) fn wait_pool(cluster: &Cluster, node: &str, state: PoolState) -> anyhow::Result<()> {
     wait::until(wait::LONG, &format!("the pool of {node} is {state:?}"), || {
         Ok(cluster.run(cluster.client().pool(POOL, node))?.state == state)
     })

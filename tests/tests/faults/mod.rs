@@ -18,7 +18,7 @@ mod backup;
 mod ca_rotation;
 mod certificates;
 mod controllers;
-mod dead_disk;
+pub(crate) mod dead_disk;
 mod deletion;
 mod drbd_devices;
 mod engine;

@@ -405,3 +405,26 @@ fn lists_show_native_objects_and_can_be_filtered() -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn protected_volume_is_neither_deleted_nor_rolled_back() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        let api = Api::admin(cluster)?;
+        api.spawn("DfltRscGrp", "res1")?;
+        storctl(cluster, "volume set res1 --protect")?;
+        let refused = |request: String| {
+            let before = api.get(&format!("{RD}/res1/volume-definitions"))?;
+            let reply = api.send(&request, "")?;
+            ensure!(
+                reply.error().is_some() && reply.body.to_string().contains("--no-protect"),
+                "{request}"
+            );
+            ensure!(api.get(&format!("{RD}/res1/volume-definitions"))? == before);
+            Ok(())
+        };
+        refused(format!("DELETE {RD}/res1"))?;
+        refused(format!("DELETE {RD}/res1/volume-definitions/0"))?;
+        storctl(cluster, "snapshot create res1@snap1")?;
+        refused(format!("POST {RD}/res1/snapshot-rollback/snap1"))
+    })
+}

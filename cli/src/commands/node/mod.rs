@@ -3,6 +3,7 @@
 pub(crate) mod check;
 mod cordon;
 mod drain;
+mod ok_to_stop;
 
 use clap::Subcommand;
 use stor_api::client::{Client, Filter, Wish};
@@ -54,6 +55,8 @@ pub(crate) enum NodeVerb {
     },
     /// Test the kernel modules, LVM, clocks and data paths of nodes, and print a remedy for each problem
     Check(check::CheckArgs),
+    /// Check that stopping a machine would stop no I/O and keep the quorum; exits with 4 otherwise
+    OkToStop(ok_to_stop::StopArgs),
     /// Change the address or properties of a node
     Set {
         /// Node name
@@ -169,6 +172,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             set(context, &name, &update).await
         }
         NodeVerb::Check(args) => check::run(context, args).await,
+        NodeVerb::OkToStop(args) => ok_to_stop::run(context, args).await,
         NodeVerb::Cordon(args) => cordon::set_cordoned(context, args, true).await,
         NodeVerb::Uncordon(args) => cordon::set_cordoned(context, args, false).await,
         NodeVerb::Drain { name } => drain::evacuate(context, &name, drain::Evacuation::Drain).await,

@@ -1,5 +1,5 @@
 //! `storctl volume adopt`: recovers a volume that is locked because the catalogue is older than the data on
-//! its replicas.
+//! its replicas, or that has only stale replicas left.
 
 use stor_api::objects::{AdoptionRequest, VolumeAdoption};
 
@@ -18,8 +18,8 @@ pub(crate) struct AdoptArgs {
     /// ID of a volume that is missing from the catalogue, as shown by `storctl status`
     #[arg(long, value_name = "VOLUME-ID")]
     id: Option<String>,
-    /// Adopt even if some replicas that may hold newer data have not reported; data stored only on them is
-    /// lost
+    /// Adopt even if some replicas that may hold newer data have not reported, or only a stale replica is left;
+    /// the newer data is lost
     #[arg(long)]
     force: bool,
     /// With --id: tenant that will own the volume [default: none]
@@ -50,7 +50,11 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
             .out
             .plan(&context.client.plan_adoption(&name, &adoption).await?);
     }
-    if force && !context.yes {
+    if force && context.yes {
+        context
+            .out
+            .announce(&context.client.plan_adoption(&name, &adoption).await?);
+    } else if force {
         let plan = context.client.plan_adoption(&name, &adoption).await?;
         let question = format!(
             "Volume {name} will be adopted from the replicas that have reported:\n  {}\nData stored only on \

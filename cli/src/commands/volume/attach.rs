@@ -49,6 +49,9 @@ pub(crate) struct DetachArgs {
     /// get I/O errors, and data that a mounted file system has not written yet is lost
     #[arg(long)]
     force: bool,
+    /// Withdraw a detach that waits for the device to be unmounted or closed
+    #[arg(long, conflicts_with = "force")]
+    cancel: bool,
 }
 
 pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Failure> {
@@ -182,11 +185,19 @@ async fn poll_attachment(client: &Client, name: &str, node: &str) -> Result<Poll
 }
 
 pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Failure> {
-    let DetachArgs { name, node, force } = args;
+    let DetachArgs {
+        name,
+        node,
+        force,
+        cancel,
+    } = args;
     let node = match node {
         Some(node) => node,
         None => only_node(&context.client, &name).await?,
     };
+    if cancel {
+        return cancel_detach(context, name, node).await;
+    }
     if context
         .handle_dry_run(&Wish::Detach {
             volume: &name,
@@ -207,11 +218,42 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
             &format!("volume {name} is being detached from node {node}"),
         );
     }
-    wait_until_detached(context, &name, &node).await?;
+    wait_until_detached(context, &name, &node)
+        .await
+        .map_err(|failure| match failure.exit {
+            Exit::TimedOut => failure.help(format!(
+                "the detach stays pending, and removes the device as soon as it can; to keep the device, run \
+             `storctl volume detach {name} --node {node} --cancel`"
+            )),
+            _ => failure,
+        })?;
     context.out.done(
         &Done::new("volume", &name, "detached").on(&node),
         &format!("volume {name} detached from node {node}"),
     )
+}
+
+/// Withdraws a detach by repeating the attach with the settings of the attachment.
+async fn cancel_detach(context: &Context, name: String, node: String) -> Result<(), Failure> {
+    let volume = context.client.volume(&name).await?;
+    let Some(current) = volume.attachments.into_iter().find(|a| a.node == node) else {
+        return Err(Failure::new(
+            Exit::NotFound,
+            format!("volume {name} is not attached on node {node}"),
+        )
+        .help(format!(
+            "attach it again: storctl volume attach {name} --node {node}"
+        )));
+    };
+    let args = AttachArgs {
+        name,
+        node,
+        transport: None,
+        read_only: current.read_only,
+        force: false,
+        shared: current.shared,
+    };
+    attach(context, args).await
 }
 
 /// Asks for confirmation before fencing a node that is online. An offline node needs no confirmation: it

@@ -1,7 +1,7 @@
 //! `storctl volume delete`.
 
 use stor_api::client::{Client, Error, Filter, Wish};
-use stor_api::objects::{Plan, Tombstone, TombstoneState, Volume};
+use stor_api::objects::{Tombstone, TombstoneState, Volume};
 use stor_api::size;
 
 use super::attach::fencing_warning;
@@ -23,36 +23,32 @@ pub(super) async fn delete(
     } else {
         Vec::new()
     };
-    if to_delete.is_empty()
-        && context
-            .handle_dry_run(&Wish::DeleteVolume { name, force })
-            .await?
+    if !to_delete.is_empty() && context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_deletion_with_snapshots(name, force).await?);
+    }
+    if context
+        .handle_dry_run(&Wish::DeleteVolume { name, force })
+        .await?
     {
         return Ok(());
     }
     // Fetch the volume first: its id distinguishes its tombstones from those of earlier volumes with the same
     // name.
-    let volume = if force || !(context.yes || context.dry_run) {
+    let volume = if force || !context.yes {
         Some(context.client.volume(name).await?)
     } else {
         None
     };
-    if let Some(volume) = volume.as_ref().filter(|_| !context.yes && !context.dry_run) {
+    if let Some(volume) = volume.as_ref().filter(|_| !context.yes) {
         confirm_deletion(volume, force, to_delete.len())?;
     }
-    if context.dry_run {
-        let mut steps: Vec<String> = to_delete
-            .iter()
-            .map(|snapshot| format!("delete snapshot {snapshot}"))
-            .collect();
-        steps.push(format!("delete volume {name}"));
-        let placement = Vec::new();
-        return context.out.plan(&Plan { steps, placement });
+    if to_delete.is_empty() {
+        context.client.delete_volume(name, force).await?;
+    } else {
+        context.client.delete_volume_and_snapshots(name, force).await?;
     }
-    for snapshot in &to_delete {
-        snapshot::remove(context, snapshot).await?;
-    }
-    context.client.delete_volume(name, force).await?;
     if let Some(volume) = volume.filter(|_| force) {
         return finish_forced_delete(context, &volume).await;
     }
@@ -63,6 +59,9 @@ pub(super) async fn delete(
         );
     }
     wait_until_deleted(context, name).await?;
+    for snapshot in &to_delete {
+        snapshot::wait_until_deleted(context, snapshot).await?;
+    }
     context.out.done(
         &Done::new("volume", name, "deleted"),
         &format!("volume {name} deleted"),
@@ -114,7 +113,11 @@ fn confirm_deletion(volume: &Volume, force: bool, snapshots: usize) -> Result<()
         }
     }
     let force = if force { " --force" } else { "" };
-    confirm(&question, &format!("storctl volume delete {name}{force}"))
+    let snapshots = if snapshots > 0 { " --snapshots" } else { "" };
+    confirm(
+        &question,
+        &format!("storctl volume delete {name}{snapshots}{force}"),
+    )
 }
 
 /// Waits until the deletion of a volume is complete.

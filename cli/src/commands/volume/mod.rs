@@ -96,7 +96,7 @@ pub(crate) enum VolumeVerb {
         #[arg(long, conflicts_with = "size")]
         cancel: bool,
     },
-    /// Change the minimum in-sync replicas, rate limits, properties or class of a volume
+    /// Change the minimum in-sync replicas, rate limits, properties, class or protection of a volume
     Set(set::SetArgs),
     /// Change the passphrase of an encrypted volume; no data is rewritten, and the volume may be in use
     Rekey(rekey::RekeyArgs),
@@ -104,7 +104,7 @@ pub(crate) enum VolumeVerb {
     Unclaimed(unclaimed::UnclaimedArgs),
     /// Compare all replicas block by block and repair differences; the volume may be in use
     Scrub(scrub::ScrubArgs),
-    /// Recover a volume from its replicas after the catalogue was restored from an older backup
+    /// Recover a volume from its replicas after a catalogue restore, or from a stale replica if no other is left
     Adopt(adopt::AdoptArgs),
     /// Create a volume from a raw, qcow2 or VMDK image, a block device or a pipe
     Import(Box<transfer::import::ImportArgs>),

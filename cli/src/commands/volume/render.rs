@@ -149,6 +149,14 @@ pub(super) fn describe(volume: &stor_api::objects::VolumeDetails) -> String {
         )
         .field("Sector size", volume.sector_size.to_string())
         .optional("Encryption", if volume.encrypted { "AES-256-XTS" } else { "" })
+        .optional(
+            "Protected",
+            if volume.protected {
+                "against deletion and rollback"
+            } else {
+                ""
+            },
+        )
         .field("State", state(volume.state))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())

@@ -8,17 +8,10 @@ use crate::error::{Exit, Failure};
 use crate::output::confirm;
 use crate::wait::{self, PollResult};
 
-/// Applies the change. Returns the volume, or `None` for a dry run.
-pub(super) async fn set(
-    context: &Context,
-    name: &str,
-    change: &ReplicaCountChange,
-) -> Result<Option<Volume>, Failure> {
+/// Applies the change.
+pub(super) async fn set(context: &Context, name: &str, change: &ReplicaCountChange) -> Result<(), Failure> {
     let client = &context.client;
     let plan = client.plan_replica_count(name, change).await?;
-    if context.dry_run {
-        return context.out.plan(&plan).map(|()| None);
-    }
     let before = client.volume(name).await?;
     let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
     if staying > usize::from(change.replicas) && !context.yes {
@@ -32,9 +25,9 @@ pub(super) async fn set(
         )?;
     }
     context.out.announce(&plan);
-    let volume = client.set_replica_count(name, change).await?;
+    client.set_replica_count(name, change).await?;
     if context.no_wait {
-        return Ok(Some(volume));
+        return Ok(());
     }
     let count = usize::from(change.replicas);
     let shrinks = before.replicas.len() > count;
@@ -42,7 +35,7 @@ pub(super) async fn set(
     let done = wait::until(context, &operation, || async {
         poll(client.volume(name).await?, count, shrinks)
     });
-    done.await.map(Some)
+    done.await.map(drop)
 }
 
 /// Checks whether the volume has `count` replicas. Unless it `shrinks`, all of them must be in sync.

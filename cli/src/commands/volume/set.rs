@@ -1,14 +1,14 @@
 //! `storctl volume set`: changes the settings of a volume.
 
 use clap::{ArgGroup, Args};
-use stor_api::client::Wish;
-use stor_api::objects::{Limits, ReplicaCountChange, Volume, VolumeChange};
+use stor_api::client::{Client, Error, Wish};
+use stor_api::objects::{Limits, Plan, ReplicaCountChange, VolumeChange, VolumeDetails};
 use stor_api::size;
 
 use super::{replica_count, volume_and_replicas};
 use crate::commands::completion;
 use crate::context::Context;
-use crate::error::Failure;
+use crate::error::{Exit, Failure};
 use crate::output::note;
 use crate::parse;
 
@@ -42,6 +42,12 @@ pub(crate) struct SetArgs {
     /// do not match are moved
     #[arg(long, group = "change", add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
+    /// Refuse to delete the volume or roll it back, also with --force
+    #[arg(long, group = "change")]
+    protect: bool,
+    /// Allow deletion and rollback again
+    #[arg(long, group = "change", conflicts_with = "protect")]
+    no_protect: bool,
 }
 
 /// The value of `--bandwidth`.
@@ -102,42 +108,84 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
             ..VolumeChange::default()
         });
     }
-    let mut volume = None;
-    // First, because it is the change that is most likely to be refused.
-    if let Some(replicas) = args.replicas {
-        let mut change = ReplicaCountChange::new(replicas);
-        change.min_in_sync = args.min_in_sync;
-        volume = replica_count::set(context, &args.name, &change).await?;
-    }
-    for change in &changes {
-        let request = Wish::ChangeVolume {
-            name: &args.name,
-            change,
-        };
-        if !context.handle_dry_run(&request).await? {
-            volume = Some(client.change_volume(&args.name, change).await?);
+    let count = args.replicas.map(|replicas| {
+        let mut count = ReplicaCountChange::new(replicas);
+        count.min_in_sync = args.min_in_sync;
+        count
+    });
+    let protected = (args.protect || args.no_protect).then_some(args.protect);
+    let name = args.name.as_str();
+    // Each change is a request of its own. None may be sent if a later one will be refused.
+    if context.dry_run || changes.len() + count.iter().len() + protected.iter().len() > 1 {
+        let mut steps = Vec::new();
+        if let Some(count) = &count {
+            steps.extend(client.plan_replica_count(name, count).await?.steps);
+        }
+        for change in &changes {
+            steps.extend(plan_change(client, name, change, args.min_in_sync).await?);
+        }
+        if let Some(protected) = protected {
+            steps.extend(client.plan_protected(name, protected).await?.steps);
+        }
+        if context.dry_run {
+            return context.out.plan(&Plan {
+                steps,
+                placement: Vec::new(),
+            });
         }
     }
-    match volume {
-        Some(volume) if args.replicas.is_some() => context.out.object(&volume, |volume| {
-            render_settings(volume) + &volume_and_replicas(volume)
-        }),
-        Some(volume) => context.out.object(&volume, render_settings),
-        // Dry run: the plan has already been printed.
-        None => Ok(()),
+    // First, because it may ask for confirmation.
+    if let Some(count) = &count {
+        replica_count::set(context, name, count).await?;
     }
+    for change in &changes {
+        client.change_volume(name, change).await?;
+    }
+    let volume = match protected {
+        Some(protected) => client.set_protected(name, protected).await?,
+        None => client.volume_details(name).await?,
+    };
+    context.out.object(&volume, |volume| {
+        render_settings(volume) + &count.map_or_else(String::new, |_| volume_and_replicas(volume))
+    })
 }
 
-fn render_settings(volume: &Volume) -> String {
+/// The dry-run steps of one change. `min_in_sync` is the minimum that the same command sets before it.
+async fn plan_change(
+    client: &Client,
+    name: &str,
+    change: &VolumeChange,
+    min_in_sync: Option<u8>,
+) -> Result<Vec<String>, Failure> {
+    let plan = client.plan(&Wish::ChangeVolume { name, change }).await;
+    if let Some((class, min)) = change.class.as_ref().zip(min_in_sync) {
+        let replicas = client.class(class).await?.spec.replicas;
+        if min > replicas {
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("min-in-sync {min} exceeds the replica count of class {class}"),
+            )
+            .help(format!("use at most --min-in-sync {replicas}")));
+        }
+        // The controller's last check compares the class with the present minimum.
+        if matches!(&plan, Err(Error::Invalid(problem)) if problem.code() == "invalid") {
+            return Ok(vec![format!("change volume {name} to class {class}")]);
+        }
+    }
+    Ok(plan?.steps)
+}
+
+fn render_settings(volume: &VolumeDetails) -> String {
     let mut text = format!(
-        "volume {}{} updated: min-in-sync {}, {}\n",
+        "volume {}{} updated: min-in-sync {}, {}{}\n",
         volume.name,
         volume
             .class
             .as_ref()
             .map_or_else(String::new, |class| format!(" (class {class})")),
         volume.min_in_sync,
-        limits(volume.limits).unwrap_or_else(|| "no rate limits".to_owned())
+        limits(volume.limits).unwrap_or_else(|| "no rate limits".to_owned()),
+        if volume.protected { ", protected" } else { "" }
     );
     for (key, value) in &volume.properties {
         text.extend([key, "=", &*stor_input::text::printable(value), "\n"]);

@@ -1,11 +1,14 @@
-//! Manual recovery of a volume whose only remaining replicas have been rolled back (R11).
+//! Manual recovery of a volume whose only remaining replicas are stale or have been rolled back (R11).
 
 use stor_replication::ids::{ConfigSeq, Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{EjectReason, Rejection, SyncState};
 
+use super::protection::ensure_unprotected;
+use super::replica::ensure_available;
 use super::view_change::view_rejected;
+use super::volume::ensure_unused;
 use super::{Apply, ApplyResult, Severity, expect_revision};
-use crate::feature_version::FAULT_RECOVERY;
+use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY};
 use crate::outcome::{Kind, Object, Outcome};
 
 impl Apply<'_> {
@@ -19,14 +22,18 @@ impl Apply<'_> {
         let object = Object::new(Kind::Volume, &volume.name);
         self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
-        if let Some(node) = volume.row.owner.clone() {
+        ensure_unprotected(&volume)?;
+        let is_stale = !volume.row.in_sync().any(|member| member == replica);
+        if is_stale && self.feature_version >= DATA_GUARDS {
+            // A maintenance engine is preempted: it would wait for the lost replicas for ever.
+            ensure_unused(&volume, false)?;
+            ensure_available(&volume)?;
+        } else if let Some(node) = volume.row.owner.clone() {
             return Err(view_rejected(&volume, Rejection::Attached { node }).into());
         }
-        let source = volume
-            .row
-            .replicas
-            .get(&replica)
-            .filter(|member| member.state == SyncState::InSync);
+        let source = volume.row.replicas.get(&replica);
+        let source =
+            source.filter(|member| !is_stale || self.feature_version >= DATA_GUARDS && !member.is_new());
         let Some(node) = source.map(|member| &member.node) else {
             return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica }).into());
         };
@@ -36,11 +43,17 @@ impl Apply<'_> {
         let mut row = volume.row.clone();
         row.view.config = row.view.config.next();
         // The disk may have been rolled back to a state with writes in flight.
-        row.clean = false;
+        (row.clean, row.owner) = (false, None);
         for (id, member) in &mut row.replicas {
             (member.milestone, member.pending_removal) = (Milestone(0), false);
             if *id == replica {
-                member.joined = Some(ConfigSeq(0));
+                // See `VolumeRow::is_revived`.
+                member.joined = Some(if is_stale {
+                    row.view.config.next()
+                } else {
+                    ConfigSeq(0)
+                });
+                member.state = SyncState::InSync;
             } else {
                 // No out-of-sync map records how the other replicas differ, so they need a full resync.
                 member.state = SyncState::Stale {

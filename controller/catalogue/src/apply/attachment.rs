@@ -10,7 +10,9 @@ use super::view_change::view_rejected;
 use super::volume_settings::initializes;
 use super::{Apply, ApplyResult, Severity};
 use crate::command::{Attach, Purpose};
+use crate::feature_version::DATA_GUARDS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::query::integer;
 use crate::row::{Attachment, Volume, VolumePhase};
 use crate::sql;
 
@@ -164,6 +166,42 @@ impl Apply<'_> {
         };
         let row = self.store_row(&volume, row).await?;
         Ok(Outcome::Row(Box::new(row)))
+    }
+
+    pub(super) async fn withdraw_detach(&mut self, attach: &Attach) -> ApplyResult {
+        let volume = self.require_verified(attach.volume).await?;
+        let (name, node) = (&volume.name, &attach.node);
+        let object = Object::new(Kind::Attachment, format!("of volume {name} on {node}"));
+        self.require_feature_version(DATA_GUARDS, &object)?;
+        let Some(current) = volume.user_attachment(node).filter(|current| current.detaching) else {
+            return Ok(Outcome::Unchanged);
+        };
+        if let Some(difference) = current.difference(attach) {
+            return Err(Rejected::Exists { object, difference }.into());
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        let statement = if volume.secondaries.contains_key(node) {
+            sql::WITHDRAW_SECONDARY_DETACH
+        } else {
+            sql::WITHDRAW_DETACH
+        };
+        sqlx::query(statement)
+            .bind(attach.volume.to_string())
+            .bind(integer(current.number))
+            .execute(&mut *self.conn)
+            .await?;
+        self.store_row(&volume, volume.row.clone()).await?;
+        let message = format!("Volume {name} stays attached on node {node}: its detach was withdrawn.");
+        self.event(
+            Severity::Info,
+            "volume-attached",
+            &Object::new(Kind::Volume, name),
+            &message,
+        )
+        .await?;
+        Ok(Outcome::Changed)
     }
 
     async fn record_attach_events(

@@ -2,9 +2,8 @@
 //! attached. Its replicas remain, so that the snapshot replicas stored with them survive node failures and
 //! drains. The leader deletes the volume after its last snapshot.
 
-use super::recovery::ensure_verified;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::volume_delete::ensure_deletable;
+use super::{Apply, ApplyResult, Severity};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
@@ -37,9 +36,7 @@ impl Apply<'_> {
         if !all.iter().any(Snapshot::is_live) {
             return self.delete_volume(name, expect, false).await;
         }
-        expect_revision(&object, expect, volume.row.revision)?;
-        ensure_verified(&volume)?;
-        ensure_unused(&volume, false)?;
+        ensure_deletable(&volume, expect, false, None)?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }

@@ -20,6 +20,7 @@ mod multi_attach;
 mod node;
 mod pool;
 mod pool_failure;
+mod protection;
 mod rebalance;
 mod recovery;
 mod remote;
@@ -39,6 +40,7 @@ mod tombstone;
 mod transfer;
 mod view_change;
 mod volume;
+mod volume_delete;
 mod volume_format;
 mod volume_settings;
 
@@ -259,6 +261,17 @@ impl Apply<'_> {
                 absent: _,
                 force: Some(force),
             } => Box::pin(self.force_delete_volume(name, *expect, force)),
+            Action::DeleteVolumeAndSnapshots {
+                name,
+                expect,
+                absent,
+                force,
+            } => Box::pin(self.delete_volume_and_snapshots(name, *expect, *absent, force.as_ref())),
+            Action::ProtectVolume {
+                name,
+                expect,
+                protected,
+            } => Box::pin(self.protect_volume(name, *expect, *protected)),
             Action::DeferVolumeDeletion { name, expect } => {
                 Box::pin(self.defer_volume_deletion(name, *expect))
             }
@@ -319,6 +332,7 @@ impl Apply<'_> {
                 expect,
                 force,
             } => Box::pin(self.detach(*volume, *expect, *force)),
+            Action::WithdrawDetach(attach) => Box::pin(self.withdraw_detach(attach)),
             Action::ChangeSecondary {
                 volume,
                 node,

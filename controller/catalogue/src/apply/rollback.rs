@@ -19,6 +19,7 @@ use stor_replication::ids::{Epoch, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
 use super::deferred_delete::ensure_not_deleted;
+use super::protection::ensure_unprotected;
 use super::recovery::ensure_verified;
 use super::snapshot::object;
 use super::snapshot_restore::{PlannedReplica, is_ready_at};
@@ -344,6 +345,7 @@ fn next_view(volume: &Volume) -> View {
 }
 
 fn check_rollback(volume: &Volume, rollback: &RollBack, snapshot: &Snapshot) -> ApplyResult<()> {
+    ensure_unprotected(volume)?;
     ensure_unused(volume, false)?;
     ensure_not_deleted(volume)?;
     let object = Object::new(Kind::Volume, &volume.name);

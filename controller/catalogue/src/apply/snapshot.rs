@@ -125,21 +125,10 @@ impl Apply<'_> {
             .bind(&volume.spec.tenant)
             .execute(&mut *self.conn)
             .await?;
-        for (replica, member) in &volume.row.replicas {
-            let Some(location) = volume.locations.get(replica) else {
-                continue;
-            };
-            if location.phase != ReplicaPhase::Ready {
-                continue;
+        for (replica, location) in &volume.locations {
+            if location.phase == ReplicaPhase::Ready {
+                self.insert_snapshot_replica(new.id, volume, *replica).await?;
             }
-            sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
-                .bind(&id)
-                .bind(replica.0)
-                .bind(&member.node)
-                .bind(&location.pool)
-                .execute(&mut *self.conn)
-                .await?;
-            self.touch(&member.node).await?;
         }
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
@@ -338,18 +327,7 @@ impl Apply<'_> {
         }
         let object = object(&snapshot.volume_name, &snapshot.name);
         expect_revision(&object, expect, snapshot.revision)?;
-        let users = snapshot::count_dependents(self.conn, id).await?;
-        if users > 0 {
-            let by = format!(
-                "it is the source of {} still being created",
-                count(users, "replica")
-            );
-            return Err(Rejected::InUse { object, by }.into());
-        }
-        if let Some(job) = self.unfinished_backup(snapshot.volume.0, Some(id), None).await? {
-            let by = format!("backup job {job} uploads it");
-            return Err(Rejected::InUse { object, by }.into());
-        }
+        self.ensure_snapshot_unused(&snapshot).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
@@ -363,6 +341,23 @@ impl Apply<'_> {
         self.event(Severity::Info, "snapshot-deleting", &object, &message)
             .await?;
         Ok(Outcome::Changed)
+    }
+
+    pub(super) async fn ensure_snapshot_unused(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
+        let (id, object) = (snapshot.id, object(&snapshot.volume_name, &snapshot.name));
+        let users = snapshot::count_dependents(self.conn, id).await?;
+        if users > 0 {
+            let by = format!(
+                "it is the source of {} still being created",
+                count(users, "replica")
+            );
+            return Err(Rejected::InUse { object, by }.into());
+        }
+        if let Some(job) = self.unfinished_backup(snapshot.volume.0, Some(id), None).await? {
+            let by = format!("backup job {job} uploads it");
+            return Err(Rejected::InUse { object, by }.into());
+        }
+        Ok(())
     }
 
     /// Marks every snapshot replica for deletion. The snapshot is deleted with the last one.

@@ -7,8 +7,9 @@ use stor_replication::ids::{ReplicaId, SnapshotId};
 use super::node::count;
 use super::snapshot::object;
 use super::{Apply, ApplyResult, Severity};
+use crate::feature_version::DATA_GUARDS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::row::Volume;
+use crate::row::{Volume, VolumePhase};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::sql;
 
@@ -22,15 +23,51 @@ impl Apply<'_> {
         if snapshot.replicas.contains_key(&replica) {
             return Ok(Outcome::Unchanged);
         }
-        let location = (volume.row.replicas.get(&replica)).zip(volume.locations.get(&replica));
-        let Some((member, location)) = location.filter(|_| snapshot.needs_rebuild(&volume, replica)) else {
+        if !volume.locations.contains_key(&replica) || !snapshot.needs_rebuild(&volume, replica) {
             let state = format!("cannot be rebuilt next to replica {replica} at this time");
             let object = object(&snapshot.volume_name, &snapshot.name);
             return Err(Rejected::State { object, state }.into());
-        };
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        self.insert_snapshot_replica(id, &volume, replica).await?;
+        Ok(Outcome::Changed)
+    }
+
+    /// Lets a new replica take the snapshots that were requested before it existed. It may join the in-sync set
+    /// first, and the engine then waits for its snapshot replica too (S4).
+    pub(super) async fn join_pending_snapshots(
+        &mut self,
+        volume: &Volume,
+        replica: ReplicaId,
+    ) -> ApplyResult<()> {
+        if self.feature_version < DATA_GUARDS || volume.phase != VolumePhase::Available {
+            return Ok(());
+        }
+        for snapshot in snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await? {
+            if snapshot.phase == SnapshotPhase::Creating && !snapshot.replicas.contains_key(&replica) {
+                self.insert_snapshot_replica(snapshot.id, volume, replica).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Requests a snapshot replica beside a replica of the volume.
+    pub(super) async fn insert_snapshot_replica(
+        &mut self,
+        id: SnapshotId,
+        volume: &Volume,
+        replica: ReplicaId,
+    ) -> ApplyResult<()> {
+        let Some((member, location)) = volume
+            .row
+            .replicas
+            .get(&replica)
+            .zip(volume.locations.get(&replica))
+        else {
+            return Ok(());
+        };
         sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
             .bind(id.to_string())
             .bind(replica.0)
@@ -38,8 +75,7 @@ impl Apply<'_> {
             .bind(&location.pool)
             .execute(&mut *self.conn)
             .await?;
-        self.touch(&member.node).await?;
-        Ok(Outcome::Changed)
+        self.touch(&member.node).await
     }
 
     /// Marks a surplus snapshot replica for deletion. The condition is checked again, because the volume's

@@ -4,18 +4,17 @@
 //! tombstone. A node deletes the files when it learns of the tombstone. The tombstone is removed when the
 //! node reports the deletion, or when the node or pool is forcibly deleted.
 
-use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
-use stor_replication::volume_row::{Change, decide};
+use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::node::count;
 use super::pool::pool_object;
-use super::recovery::ensure_verified;
-use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision};
+use super::volume_delete::ensure_deletable;
+use super::{Apply, ApplyError, ApplyResult, Severity};
 use crate::command::ForcedDelete;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
-use crate::row::{Tombstone, Volume, VolumePhase};
+use crate::row::{Tombstone, Volume};
 use crate::sql;
 
 /// The rejection for deleting a node or pool that still has tombstones.
@@ -38,23 +37,7 @@ impl Apply<'_> {
         let Some(volume) = self.volume_named(name).await? else {
             return Err(Rejected::NotFound { object }.into());
         };
-        if volume.phase != VolumePhase::Deleting {
-            expect_revision(&object, expect, volume.row.revision)?;
-        }
-        ensure_verified(&volume)?;
-        // The owner is fenced as in a forced detach. If a node attached the volume after the proposal, the
-        // command is rejected instead.
-        let change = Change::Detach {
-            expect: force.expect,
-            clean: false,
-            milestone: Milestone(0),
-        };
-        if volume.row.owner.is_some() {
-            decide(&volume.row, &change).map_err(|rejection| Rejected::View {
-                rejection,
-                row: Box::new(volume.row.clone()),
-            })?;
-        }
+        ensure_deletable(&volume, expect, false, Some(force))?;
         let snapshots = self.ensure_no_live_snapshots(&volume).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);

@@ -8,7 +8,7 @@ use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, V
 
 use super::{Apply, ApplyResult, Severity};
 use crate::command::Purpose;
-use crate::feature_version::FAULT_RECOVERY;
+use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -67,7 +67,10 @@ impl Apply<'_> {
         let snapshot = self.check_snapshot(&volume, change).await?;
         Self::check_scrub(&volume, change)?;
         match change {
-            Change::Add { member, .. } => row = self.remove_replaced(&volume, row, *member),
+            // In later versions the leader removes the old replica, once it has checked those that remain.
+            Change::Add { member, .. } if self.feature_version < DATA_GUARDS => {
+                row = self.remove_replaced(&volume, row, *member);
+            }
             Change::Remove { .. } => row = self.keep_replaced(&volume, row),
             _ => {}
         }
@@ -79,6 +82,18 @@ impl Apply<'_> {
         }
         if let Change::Scrubbed { report, .. } = change {
             self.record_scrub_report(&volume, report).await?;
+        }
+        if let Change::Remove { members, .. } = change
+            && self.feature_version >= DATA_GUARDS
+        {
+            for (replica, _) in members {
+                sqlx::query(sql::SET_EJECTED_AT)
+                    .bind(self.at)
+                    .bind(id.to_string())
+                    .bind(replica.0)
+                    .execute(&mut *self.conn)
+                    .await?;
+            }
         }
         let row = self.store_row(&volume, row).await?;
         self.record_change_events(&volume, &row, change).await?;

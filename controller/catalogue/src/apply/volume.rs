@@ -1,12 +1,12 @@
-//! Creation and deletion of volumes, and processing of the nodes' reports about their replicas.
+//! Creation of volumes, and processing of the nodes' reports about their replicas.
 
-use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
-use stor_replication::volume_row::{Change, SyncState, decide};
+use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::SyncState;
 
 use super::deferred_delete::ensure_not_deleted;
-use super::recovery::ensure_verified;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
-use crate::command::{NewVolume, Placement, Purpose};
+use super::{Apply, ApplyResult, Severity, json};
+use crate::command::{NewVolume, Placement, Purpose, StoredVolumeSpec};
+use crate::feature_version::DATA_GUARDS;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
@@ -29,12 +29,20 @@ impl Apply<'_> {
             if let Some(difference) = super::volume_format::difference(&volume, &new.format) {
                 return Err(Rejected::Exists { object, difference }.into());
             }
-            if volume.spec == new.spec {
+            // After a resize, both the original request and one with the present size match.
+            let mut present = volume.spec.clone();
+            if self.feature_version >= DATA_GUARDS && present.size != new.spec.size {
+                present.size = volume
+                    .grow_to
+                    .filter(|size| *size == new.spec.size)
+                    .unwrap_or(volume.row.size);
+            }
+            if present == new.spec {
                 return Ok(Outcome::Unchanged);
             }
             return Err(Rejected::Exists {
                 object,
-                difference: difference(&volume, new),
+                difference: difference(&present, &new.spec),
             }
             .into());
         }
@@ -131,60 +139,6 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn delete_volume(
-        &mut self,
-        name: &str,
-        expect: Option<u64>,
-        absent: bool,
-    ) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
-        if volume.phase == VolumePhase::Deleting {
-            return Ok(Outcome::Unchanged);
-        }
-        expect_revision(&object, expect, volume.row.revision)?;
-        if !absent {
-            ensure_verified(&volume)?;
-        }
-        ensure_unused(&volume, absent)?;
-        let snapshots = self.ensure_no_live_snapshots(&volume).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
-        self.remove_failed_snapshots(&snapshots).await?;
-        self.drop_secondaries(&volume).await?;
-        if volume.row.owner.is_some() {
-            let change = Change::Detach {
-                expect: volume.row.view.epoch,
-                clean: false,
-                milestone: Milestone(0),
-            };
-            let row = decide(&volume.row, &change).map_err(|rejection| Rejected::View {
-                rejection,
-                row: Box::new(volume.row.clone()),
-            })?;
-            self.store_row(&volume, row).await?;
-        }
-        let id = volume.row.volume.to_string();
-        self.set_phase(volume.row.volume, VolumePhase::Deleting).await?;
-        sqlx::query(sql::UPDATE_REPLICA_PHASES)
-            .bind(ReplicaPhase::Deleting.word())
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
-        self.touch_replica_nodes(&volume).await?;
-        self.event(
-            Severity::Info,
-            "volume-deleting",
-            &object,
-            &format!("Volume {name} is being deleted."),
-        )
-        .await?;
-        Ok(Outcome::Changed)
-    }
-
     pub(super) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {
         sqlx::query(sql::UPDATE_VOLUME_PHASE)
             .bind(phase.word())
@@ -260,6 +214,7 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.touch(node).await?;
+        self.join_pending_snapshots(&volume, replica).await?;
         // The volume does not wait for replicas that start out of sync and get a full resync.
         let starts_in_sync = |id: &ReplicaId| {
             let member = volume.row.replicas.get(id);
@@ -365,8 +320,7 @@ pub(super) fn ensure_unused(volume: &Volume, absent: bool) -> ApplyResult<()> {
     }
 }
 
-fn difference(volume: &Volume, new: &NewVolume) -> String {
-    let (current, spec) = (&volume.spec, &new.spec);
+fn difference(current: &StoredVolumeSpec, spec: &StoredVolumeSpec) -> String {
     if current.size != spec.size {
         let formatted = stor_api::size::format(current.size);
         return format!("its size is {formatted} ({} bytes)", current.size);

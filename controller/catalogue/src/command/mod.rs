@@ -342,6 +342,26 @@ pub enum Action {
         #[serde(default)]
         force: Option<ForcedDelete>,
     },
+    /// Like [`Action::DeleteVolume`], with all its snapshots. Either everything is deleted, or nothing.
+    DeleteVolumeAndSnapshots {
+        /// Volume name.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
+        /// No node has data of the volume.
+        absent: bool,
+        /// Delete the volume immediately.
+        force: Option<ForcedDelete>,
+    },
+    /// Sets or lifts the protection of a volume against deletion and rollback.
+    ProtectVolume {
+        /// Volume name.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
+        /// `false` lifts the protection.
+        protected: bool,
+    },
     /// Deletes a detached volume but keeps its snapshots. The volume can no longer be attached, and is
     /// removed with its last snapshot.
     #[serde(rename = "retire-volume")]
@@ -511,6 +531,8 @@ pub enum Action {
         /// is asked to stop and reports when it has.
         force: bool,
     },
+    /// Withdraws the pending detach of an attachment that has these settings.
+    WithdrawDetach(Attach),
     /// Changes a secondary attachment.
     #[serde(rename = "change-guest")]
     ChangeSecondary {
@@ -549,14 +571,14 @@ pub enum Action {
     },
     /// Rebuilds a volume's row from the state that its replicas report.
     AdoptVolume(Adoption),
-    /// Continues a detached volume from a rolled-back replica, and discards the later writes. Requires
+    /// Continues a detached volume from a rolled-back or stale replica, and discards the later writes. Requires
     /// [`crate::feature_version::FAULT_RECOVERY`].
     AcceptRollback {
         /// Volume ID.
         volume: VolumeId,
         /// Expected revision of the volume's row.
         expect: u64,
-        /// The in-sync replica whose data is kept. All others are rebuilt from it.
+        /// The replica whose data is kept. All others are rebuilt from it.
         replica: ReplicaId,
     },
     /// Adds a replica to a volume, which may be in use.

@@ -458,3 +458,15 @@ pub fn counts(conn: &mut SqliteConnection) -> Loading<'_, (u64, u64)> {
         ))
     })
 }
+
+/// When a replica last left the in-sync set, if that was recorded.
+pub async fn ejected_at(
+    conn: &mut SqliteConnection,
+    volume: VolumeId,
+    replica: ReplicaId,
+) -> sqlx::Result<Option<String>> {
+    let query = sqlx::query_scalar(sql::EJECTED_AT)
+        .bind(volume.to_string())
+        .bind(replica.0);
+    Ok(query.fetch_optional(conn).await?.flatten())
+}

@@ -9,6 +9,7 @@ mod leases;
 mod liveness;
 mod pending;
 mod registration_limit;
+mod removals;
 mod sessions;
 mod triage;
 mod user_detaches;
@@ -89,6 +90,7 @@ pub struct Cluster {
     /// The policy for automatic maintenance.
     pub policy: Policy,
     pub(crate) leases: leases::Leases,
+    pub(crate) removals: removals::Removals,
     pub(crate) user_detaches: user_detaches::UserDetaches,
     io_history: Mutex<IoHistory>,
     volume_index: triage::SharedIndex,
@@ -191,6 +193,7 @@ impl Cluster {
             followers: Followers::default(),
             policy,
             leases: leases::Leases::default(),
+            removals: removals::Removals::default(),
             user_detaches: user_detaches::UserDetaches::default(),
             io_history: Mutex::default(),
             volume_index: triage::SharedIndex::default(),

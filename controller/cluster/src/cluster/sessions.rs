@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use stor_proto::satellite::{
     ChangedBlocks, CheckRequest, CheckResponse, ChunkRequest, ChunkResponse, FindChangedBlocks,
-    FromController, RemoteRequest, RemoteResponse, from_controller,
+    FromController, ProbeRequest, ProbeResponse, RemoteRequest, RemoteResponse, from_controller,
 };
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
-use super::pending::Pending;
+use super::pending::{MAX_PENDING, Pending};
 use super::registration_limit::RegistrationLimiter;
 use super::{ChangeQueue, DesiredChanges, Liveness};
 
@@ -26,6 +26,8 @@ pub struct Sessions {
     remote_requests: Pending<RemoteResponse>,
     chunks: Pending<ChunkResponse>,
     checks: Pending<CheckResponse>,
+    replica_probes: Pending<ProbeResponse>,
+    probe_limit: Limit<MAX_PENDING>,
     chunk_limit: Limit<MAX_CHUNKS>,
     /// Permits for the catalogue reads of a session's admission.
     pub(crate) admissions: Limit<MAX_ADMISSIONS>,
@@ -44,6 +46,9 @@ const MAX_CHUNKS: usize = 16;
 const MAX_CHUNKS_PER_SESSION: usize = 4;
 /// Timeout for a chunk, including its wait for the session. A client tries the next controller after 10 s.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Keeps a node that hangs from using up the probes of all others.
+const MAX_PROBES_PER_SESSION: usize = 8;
 
 /// When all nodes dial a new leader, they are admitted in turn. Otherwise all would finish late and time out.
 const MAX_ADMISSIONS: usize = 256;
@@ -66,6 +71,7 @@ struct OpenSession {
     liveness: Arc<Liveness>,
     out: Outgoing,
     chunk_slots: Arc<Semaphore>,
+    probe_slots: Arc<Semaphore>,
 }
 
 /// A session's exclusive claim on its node. Dropping it unregisters the session.
@@ -123,6 +129,7 @@ impl Sessions {
             changes,
             liveness,
             out: out.clone(),
+            probe_slots: Arc::new(Semaphore::new(MAX_PROBES_PER_SESSION)),
             chunk_slots: Arc::new(Semaphore::new(MAX_CHUNKS_PER_SESSION)),
         };
         all.insert(node.to_owned(), open);
@@ -225,6 +232,34 @@ impl Sessions {
     /// Delivers a node's response to the waiting check.
     pub(crate) fn complete_check(&self, node: &str, response: CheckResponse) {
         self.checks.complete(node, response.id, response);
+    }
+
+    /// Has a node look at its replicas of a volume now. Cancel-safe; the caller sets the deadline.
+    pub(crate) async fn probe_replicas(&self, node: &str, volume_id: String) -> Option<ProbeResponse> {
+        let session = |open: &OpenSession| {
+            (
+                Arc::clone(&open.probe_slots),
+                Arc::clone(&open.liveness),
+                open.out.clone(),
+            )
+        };
+        let (slots, liveness, out) = self.lock().get(node).map(session)?;
+        let exchange = async {
+            let _slots = (slots.acquire().await, self.probe_limit.0.acquire().await);
+            let (id, response) = self.replica_probes.register(node)?;
+            let kind = Some(from_controller::Kind::ProbeRequest(ProbeRequest {
+                id,
+                volume_id,
+            }));
+            out.send(Ok(FromController { kind })).await.ok()?;
+            response.await.ok()
+        };
+        liveness.ended.run_until_cancelled(exchange).await?
+    }
+
+    /// Delivers a node's response to the waiting probe.
+    pub(crate) fn complete_probe(&self, node: &str, response: ProbeResponse) {
+        self.replica_probes.complete(node, response.id, response);
     }
 
     /// Returns the permit to relay one chunk of an import or export, or `None` at the limit.

@@ -6,10 +6,11 @@ use stor_catalogue::{Action, Outcome, load, row};
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement};
-use super::replica_steps::{action_for, describe_steps, propose_all, removed_by};
-use super::replicas::reject_data_loss;
+use super::replica_count::chosen_min_in_sync;
+use super::replica_steps::{action_for, check_steps, describe_steps, propose_all};
+use super::replicas::guard;
 use super::volume_create::min_in_sync;
-use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan};
+use super::{Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan};
 use crate::cluster::Context;
 use crate::placement;
 
@@ -21,13 +22,13 @@ pub(super) async fn change_class(
     options: Options,
 ) -> Result<Done> {
     for _ in 0..MAX_ATTEMPTS {
+        let (evidence, _turn) = guard(ctx, name, &[]).await?;
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         let found = load::class(view.rows(), class).await?;
         let rules = found
             .ok_or_else(|| OperationError::not_found(Kind::Class, class))?
             .spec;
-        let min = min_in_sync(volume.spec.min_in_sync, usize::from(rules.replicas))?;
         let target = row::Volume {
             spec: volume.spec.with_class(class),
             pinned_class: None,
@@ -35,14 +36,39 @@ pub(super) async fn change_class(
         };
         let nodes = inventory(&mut view).await?;
         // Plan all steps first, so that a change that cannot finish is never started.
-        let steps = placement::plan_class_change(&target, &rules, &nodes).map_err(|rejection| {
+        let usable = evidence.usable_replicas(&volume);
+        let steps = placement::plan_class_change(&target, &rules, &usable, &nodes).map_err(|rejection| {
             let title =
                 format!("cannot change volume {name} to class {class}: no node can hold a new replica");
             let remedy = "add a node or pool that satisfies the rules of the class, or bring one back online";
             no_placement(&view, title, remedy, rejection.decisions)
         })?;
-        if !options.force {
-            reject_data_loss(&volume, &removed_by(&steps), &view)?;
+        let old_class = match &volume.spec.class {
+            Some(old) => load::class(view.rows(), old).await?.map(|old| old.spec),
+            None => None,
+        };
+        let desired =
+            placement::placement_spec(&volume.spec, volume.class_rules(old_class.as_ref())).replicas;
+        let chosen = chosen_min_in_sync(&volume, desired);
+        let min = chosen.unwrap_or(min_in_sync(None, usize::from(rules.replicas))?);
+        check_steps(
+            &mut view,
+            &volume,
+            &steps,
+            min.min(rules.replicas),
+            &evidence,
+            options,
+        )
+        .await?;
+        if min > rules.replicas {
+            let replicas = rules.replicas;
+            return Err(OperationError::Malformed(Explanation::boxed(
+                format!("cannot change volume {name} to class {class}"),
+                format!(
+                    "Its min-in-sync was set to {min}, and the replica count of the class is {replicas}."
+                ),
+                format!("change both: storctl volume set {name} --class {class} --min-in-sync {replicas}"),
+            )));
         }
         let change = Action::ChangeVolumeClass {
             name: name.to_owned(),
@@ -57,14 +83,14 @@ pub(super) async fn change_class(
         }
         drop(view);
         let mut actions = vec![change];
-        // Cap the minimum at the current number of in-sync replicas. A higher minimum would suspend writes.
+        // Cap a default minimum at the current number of in-sync replicas. A higher minimum would suspend writes.
         let min = usize::from(min).min(volume.row.in_sync().count());
-        if let Some(min) = u8::try_from(min).ok().filter(|min| *min > 0) {
+        if let Some(min) = u8::try_from(min).ok().filter(|min| *min > 0 && chosen.is_none()) {
             actions.push(Action::SetMinInSync {
                 name: name.to_owned(),
                 expect: None,
                 min,
-                explicit: volume.spec.min_in_sync.is_some(),
+                explicit: false,
             });
         }
         actions.extend(steps.iter().map(|step| action_for(&volume, step)));

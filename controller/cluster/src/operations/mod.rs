@@ -13,6 +13,7 @@ mod error;
 pub mod io;
 pub mod lookup;
 pub mod node_check;
+pub mod node_stop;
 mod placing;
 pub mod remote;
 mod remote_request;

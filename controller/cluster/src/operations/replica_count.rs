@@ -1,21 +1,18 @@
 //! Change of a volume's replica count. It records the count first and then adds or removes replicas, with one
 //! command each. A repeated request continues with the remaining steps.
 
-use stor_api::objects::{ReplicaCountChange, ReplicaState};
+use stor_api::objects::ReplicaCountChange;
 use stor_catalogue::command::ReplicaCount;
 use stor_catalogue::{Action, Outcome, load, row};
-use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{MAX_REPLICAS, SyncState};
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement};
-use super::replica_steps::{action_for, describe_steps, propose_all, removed_by};
-use super::replicas::reject_data_loss;
+use super::replica_steps::{action_for, check_steps, describe_steps, propose_all};
+use super::replicas::guard;
 use super::volume_create::{check_replicas, min_in_sync};
 use super::{Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan};
 use crate::cluster::{Context, ReadView};
 use crate::placement::{self, Step};
-use crate::status;
 
 /// Sets the number of replicas of a volume. With `expect`, only if the volume has that revision.
 pub fn set<'a>(
@@ -28,6 +25,7 @@ pub fn set<'a>(
     Box::pin(async move {
         let replicas = usize::from(check_replicas(wanted.replicas)?);
         for _ in 0..MAX_ATTEMPTS {
+            let (evidence, _turn) = guard(ctx, name, &[]).await?;
             let mut view = ctx.read_view().await?;
             let volume = require_volume(&mut view, name).await?;
             let class = match &volume.spec.class {
@@ -47,10 +45,10 @@ pub fn set<'a>(
 
             // Plan all steps first, so that a change that cannot finish is never started.
             let nodes = inventory(&mut view).await?;
-            let usable = usable_replicas(&volume, &view);
+            let usable = evidence.usable_replicas(&volume);
             let steps = placement::plan_replica_count(&volume, class.as_ref(), replicas, &usable, &nodes)
                 .map_err(|rejection| no_place(&view, name, rejection))?;
-            check_steps(&mut view, &volume, &steps, options).await?;
+            check_steps(&mut view, &volume, &steps, count.min_in_sync, &evidence, options).await?;
 
             let same_minimum = wanted.min_in_sync.is_none() && count.min_in_sync == volume.row.min_in_sync;
             let unchanged = steps.is_empty() && (recorded || desired == replicas && same_minimum);
@@ -72,14 +70,9 @@ pub fn set<'a>(
     })
 }
 
-/// Chooses the minimum of in-sync replicas: the requested one, else the volume's explicit one, else the default
-/// for the new count. `desired` is the volume's count before the change.
-fn with_min_in_sync(
-    volume: &row::Volume,
-    desired: usize,
-    wanted: &ReplicaCountChange,
-) -> Result<ReplicaCount> {
-    let (policy, replicas) = (volume.min_in_sync_policy, wanted.replicas);
+/// The volume's minimum of in-sync replicas, if a user chose it. `desired` is the volume's replica count.
+pub(super) fn chosen_min_in_sync(volume: &row::Volume, desired: usize) -> Option<u8> {
+    let policy = volume.min_in_sync_policy;
     let current = policy.target.unwrap_or(volume.row.min_in_sync);
     // Older versions did not record `volume set --min-in-sync`, so a minimum that is no default counts too.
     let counts = [desired, placement::staying_replicas(volume).len()];
@@ -89,7 +82,18 @@ fn with_min_in_sync(
     let is_explicit = policy
         .explicit
         .unwrap_or(volume.spec.min_in_sync.is_some() || !is_default);
-    if wanted.min_in_sync.is_none() && is_explicit && current > replicas {
+    is_explicit.then_some(current)
+}
+
+/// Chooses the minimum of in-sync replicas: the requested one, else the volume's explicit one, else the default
+/// for the new count. `desired` is the volume's count before the change.
+fn with_min_in_sync(
+    volume: &row::Volume,
+    desired: usize,
+    wanted: &ReplicaCountChange,
+) -> Result<ReplicaCount> {
+    let (chosen, replicas) = (chosen_min_in_sync(volume, desired), wanted.replicas);
+    if let Some(current) = chosen.filter(|current| wanted.min_in_sync.is_none() && *current > replicas) {
         let name = &volume.name;
         return Err(OperationError::Conflict(Explanation::boxed(
             format!("cannot set the replica count of volume {name} to {replicas}"),
@@ -97,21 +101,12 @@ fn with_min_in_sync(
             format!("lower both: storctl volume set {name} --replicas {replicas} --min-in-sync {replicas}"),
         )));
     }
-    let explicit = wanted.min_in_sync.or(is_explicit.then_some(current));
+    let explicit = wanted.min_in_sync.or(chosen);
     Ok(ReplicaCount {
         replicas,
         min_in_sync: min_in_sync(explicit, usize::from(replicas))?,
         explicit: explicit.is_some(),
     })
-}
-
-fn usable_replicas(volume: &row::Volume, view: &ReadView) -> std::collections::BTreeSet<ReplicaId> {
-    status::replicas(volume, &view.observations)
-        .iter()
-        .filter(|replica| replica.state == ReplicaState::InSync)
-        .map(|replica| ReplicaId(replica.id))
-        .filter(|id| !status::is_rolled_back(volume, *id, &view.observations))
-        .collect()
 }
 
 fn no_place(view: &ReadView, name: &str, rejection: placement::Rejection) -> OperationError {
@@ -122,49 +117,6 @@ fn no_place(view: &ReadView, name: &str, rejection: placement::Rejection) -> Ope
     let remedy = "add a node or pool that satisfies the placement rules, uncordon one or bring one back online, \
          or request fewer replicas";
     no_placement(view, title, remedy, rejection.decisions)
-}
-
-/// Rejects steps that could lose data, or that the catalogue would reject after the count is recorded.
-async fn check_steps(
-    view: &mut ReadView,
-    volume: &row::Volume,
-    steps: &[Step],
-    options: Options,
-) -> Result<()> {
-    let name = &volume.name;
-    let removed = removed_by(steps);
-    let Some(first) = steps.first() else { return Ok(()) };
-    if removed.is_empty() {
-        if volume.row.replicas.len() + steps.len() > MAX_REPLICAS {
-            return Err(OperationError::Conflict(Explanation::boxed(
-                format!("cannot add replicas to volume {name} now"),
-                format!(
-                    "Together with those that are being moved or removed, it would have more than {MAX_REPLICAS}."
-                ),
-                format!("wait until they are gone: storctl replica list {name}"),
-            )));
-        }
-        view.check(&action_for(volume, first)).await??;
-        return Ok(());
-    }
-    if options.force {
-        return Ok(());
-    }
-    let mut members = removed.iter().filter_map(|id| volume.row.replicas.get(id));
-    if let Some(mismatches) = volume.describe_mismatches()
-        && members.any(|member| member.state == SyncState::InSync)
-    {
-        return Err(OperationError::Conflict(Explanation::boxed(
-            format!(
-                "cannot choose a replica of volume {name} to remove, because it might be the correct one"
-            ),
-            format!("Its replicas {mismatches}."),
-            format!(
-                "repair the mismatches first, or choose the replica: storctl replica remove {name} --node NODE"
-            ),
-        )));
-    }
-    reject_data_loss(volume, &removed, view)
 }
 
 fn describe(volume: &row::Volume, count: ReplicaCount, steps: &[Step]) -> Vec<String> {

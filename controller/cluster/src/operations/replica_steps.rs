@@ -1,14 +1,17 @@
-//! Execution and description of planned additions and removals of replicas.
+//! Checks, execution and description of planned additions and removals of replicas.
 
-use stor_catalogue::{Action, row};
+use stor_catalogue::{Action, Rejected, row};
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{Change, MAX_REPLICAS, SyncState, decide};
 
-use super::{Result, propose_placed};
-use crate::cluster::Context;
+use super::replicas::reject_data_loss;
+use super::{Explanation, OperationError, Options, Result, propose_placed};
+use crate::cluster::{Context, ReadView};
 use crate::placement::Step;
+use crate::removal_guard::Evidence;
 
 /// The replicas that `steps` remove.
-pub(super) fn removed_by(steps: &[Step]) -> Vec<ReplicaId> {
+fn removed_by(steps: &[Step]) -> Vec<ReplicaId> {
     let removed = steps.iter().filter_map(|step| match step {
         Step::Remove(replica) => Some(*replica),
         Step::Place(..) => None,
@@ -56,4 +59,54 @@ pub(super) fn describe_steps(volume: &row::Volume, steps: &[Step]) -> Vec<String
         Step::Remove(replica) => format!("remove the replica on node {}", node(*replica)),
     };
     steps.iter().map(describe).collect()
+}
+
+/// Rejects steps that could lose data, or that the catalogue would reject after the new settings are recorded.
+/// `min_in_sync` is the minimum that those settings have.
+pub(super) async fn check_steps(
+    view: &mut ReadView,
+    volume: &row::Volume,
+    steps: &[Step],
+    min_in_sync: u8,
+    evidence: &Evidence,
+    options: Options,
+) -> Result<()> {
+    let name = &volume.name;
+    let removed = removed_by(steps);
+    if let Some(first @ Step::Place(..)) = steps.first() {
+        if volume.row.replicas.len() + steps.len() - removed.len() > MAX_REPLICAS {
+            return Err(OperationError::Conflict(Explanation::boxed(
+                format!("cannot add replicas to volume {name} now"),
+                format!(
+                    "Together with those that are being moved or removed, it would have more than {MAX_REPLICAS}."
+                ),
+                format!("wait until they are gone: storctl replica list {name}"),
+            )));
+        }
+        view.check(&action_for(volume, first)).await??;
+    }
+    let mut members = removed.iter().filter_map(|id| volume.row.replicas.get(id));
+    if let Some(mismatches) = volume.describe_mismatches().filter(|_| !options.force)
+        && members.any(|member| member.state == SyncState::InSync)
+    {
+        return Err(OperationError::Conflict(Explanation::boxed(
+            format!(
+                "cannot choose a replica of volume {name} to remove, because it might be the correct one"
+            ),
+            format!("Its replicas {mismatches}."),
+            format!(
+                "repair the mismatches first, or choose the replica: storctl replica remove {name} --node NODE"
+            ),
+        )));
+    }
+    reject_data_loss(volume, &removed, evidence, options)?;
+    let mut row = volume.row.clone();
+    row.min_in_sync = row.min_in_sync.min(min_in_sync);
+    for replica in removed {
+        row = decide(&row, &Change::RequestRemoval { replica }).map_err(|rejection| Rejected::View {
+            rejection,
+            row: Box::new(volume.row.clone()),
+        })?;
+    }
+    Ok(())
 }

@@ -2,10 +2,10 @@
 
 use stor_api::objects::{PlacementVerdict, Plan, ReplicaSpec};
 use stor_catalogue::command::Placement;
-use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, Outcome, load, row};
+use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::{Action, Outcome, Rejected, load, row};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::ReplicaEntry;
+use tokio::sync::MutexGuard;
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement, visible};
@@ -14,7 +14,8 @@ use super::{
     propose_placed,
 };
 use crate::cluster::{Context, ReadView};
-use crate::{placement, status};
+use crate::placement;
+use crate::removal_guard::{self, Evidence, about_replicas};
 
 /// Adds a replica to a volume, optionally in place of another one.
 pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: Options) -> Running<'a> {
@@ -59,6 +60,7 @@ pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: 
 /// Marks a replica for removal. The volume's engine removes it as soon as that loses no data.
 pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: Options) -> Running<'a> {
     Box::pin(async move {
+        let (evidence, _turn) = guard(ctx, name, &[replica]).await?;
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         let Some(member) = volume.row.replicas.get(&replica) else {
@@ -67,9 +69,7 @@ pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: 
                 replica,
             });
         };
-        if !options.force {
-            reject_data_loss(&volume, &[replica], &view)?;
-        }
+        reject_data_loss(&volume, &[replica], &evidence, options)?;
         let action = Action::RemoveReplica {
             volume: volume.row.volume,
             replica,
@@ -180,31 +180,38 @@ fn steps(volume: &row::Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec
     steps
 }
 
-/// Rejects the removal of replicas if no reachable in-sync replica would remain. Callers skip this check for
-/// a forced request.
-pub fn reject_data_loss(volume: &row::Volume, removed: &[ReplicaId], view: &ReadView) -> Result<()> {
-    let stays = |replica: &stor_api::objects::Replica| removed.iter().all(|removed| removed.0 != replica.id);
-    let usable = |replica: &stor_api::objects::Replica| {
-        stays(replica)
-            && replica.state == stor_api::objects::ReplicaState::InSync
-            && !replica.leaving
-            && !status::is_rolled_back(volume, ReplicaId(replica.id), &view.observations)
-    };
-    let members = removed
-        .iter()
-        .filter_map(|removed| volume.row.replicas.get(removed));
-    // Only replicas that were never in sync are exempt. An out-of-sync replica may hold the only remaining
-    // data.
-    let all_new = members.into_iter().all(ReplicaEntry::is_new);
-    if all_new || status::replicas(volume, &view.observations).iter().any(usable) {
+/// Acquires the removal guard for the replicas of a volume, except those that are known to be `removed`.
+pub(super) async fn guard<'a>(
+    ctx: &'a Context,
+    name: &str,
+    removed: &[ReplicaId],
+) -> Result<(Evidence, MutexGuard<'a, ()>)> {
+    let volume = require_volume(&mut ctx.read_view().await?, name).await?;
+    Ok(removal_guard::acquire(ctx.cluster(), about_replicas(&volume, removed)).await)
+}
+
+/// Rejects the removal of replicas if no usable one would remain. Force overrides that, unless the volume is protected.
+pub fn reject_data_loss(
+    volume: &row::Volume,
+    removed: &[ReplicaId],
+    evidence: &Evidence,
+    options: Options,
+) -> Result<()> {
+    if evidence.volume_survives(volume, removed) || options.force && !volume.protected {
         return Ok(());
+    }
+    if options.force {
+        let object = Object::new(Kind::Volume, &volume.name);
+        return Err(Rejected::Protected { object }.into());
     }
     let title = format!(
         "no other replica of volume {} is in sync and reachable",
         volume.name
     );
-    let detail = "Data that exists only on this replica would be lost.";
-    let remedy = "bring the other nodes back online, or add a replica and wait until it is in sync";
+    let detail =
+        "No node has confirmed that it can read one. Data that exists only on this replica would be lost.";
+    let remedy =
+        "bring the other nodes and their pools back online, or add a replica and wait until it is in sync";
     Err(OperationError::LastReplica(Explanation::boxed(
         title, detail, remedy,
     )))

@@ -1,6 +1,8 @@
 //! Planning of a class change. Replicas that satisfy the new rules stay, the others are replaced, and surplus
 //! replicas are removed.
 
+use std::collections::BTreeSet;
+
 use stor_catalogue::command::{Placement, StoredClassSpec};
 use stor_catalogue::row::{ReplicaLocation, ReplicaPhase, Volume};
 use stor_replication::ids::{Milestone, ReplicaId};
@@ -22,6 +24,7 @@ pub enum Step {
 pub fn plan_class_change(
     volume: &Volume,
     class: &StoredClassSpec,
+    usable: &BTreeSet<ReplicaId>,
     nodes: &[Node],
 ) -> Result<Vec<Step>, Rejection> {
     let spec = inventory::placement_spec(&volume.spec, Some(class));
@@ -31,12 +34,18 @@ pub fn plan_class_change(
     };
     let replicas = volume.row.replicas.iter();
     let mut replicas: Vec<_> = replicas.filter(|(id, member)| !is_leaving(id, member)).collect();
-    // Prefer to keep in-sync replicas, and among them those on available nodes.
+    // Prefer to keep usable replicas, then other in-sync ones, and among them those on available nodes.
     let is_available = |member: &ReplicaEntry| {
         let node = nodes.iter().find(|node| node.name == member.node);
         node.is_some_and(|node| node.online && node.excluded.is_none())
     };
-    replicas.sort_by_key(|(_, member)| (member.state != SyncState::InSync, !is_available(member)));
+    replicas.sort_by_key(|(id, member)| {
+        (
+            !usable.contains(id),
+            member.state != SyncState::InSync,
+            !is_available(member),
+        )
+    });
     let (mut kept, mut others) = (Vec::new(), Vec::new());
     for (id, member) in replicas {
         let node = nodes.iter().find(|node| node.name == member.node);

@@ -422,7 +422,7 @@ fn class_change_keeps_the_online_replica() {
         nodes[offline_index].online = false;
         let removed = ReplicaId(u32::try_from(offline_index).unwrap());
         assert_eq!(
-            plan_class_change(&volume, &class, &nodes),
+            plan_class_change(&volume, &class, &volume.row.in_sync().collect(), &nodes),
             Ok(vec![Step::Remove(removed)])
         );
     }

@@ -27,6 +27,7 @@ mod pending_changes;
 mod primary_follows_use;
 mod rebalance;
 mod recovery;
+mod removals;
 mod repair_events;
 mod restores;
 mod scans;
@@ -89,6 +90,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         tokio::select! {
             () = lead(&cluster, &mut leadership) => {}
             () = scans::run(&cluster) => {}
+            () = removals::run(&cluster) => {}
             () = engine_rollout::run(&cluster) => {}
         }
         cluster.discard_volume_index().await;
@@ -318,8 +320,13 @@ async fn recovery_actions(
 }
 
 /// Proposes all actions concurrently, so that they share a Raft round. Returns `false` if all were rejected.
+/// Those that destroy data are left to [`removals`].
 async fn propose(cluster: &Cluster, actions: Vec<Action>) -> bool {
     let proposals = actions.into_iter().map(|action| async move {
+        if removals::needs_evidence(&action) {
+            cluster.removals.submit(action, *cluster.raft.applied().borrow());
+            return true;
+        }
         let description = format!("{action:?}");
         match cluster.propose(action).await {
             // The row has changed since it was read. The next pass sees the current row.

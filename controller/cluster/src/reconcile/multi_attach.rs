@@ -26,10 +26,9 @@ pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime:
             change,
         };
         // A lost node cannot confirm its detach.
-        let lost = volume
-            .secondaries
-            .iter()
-            .filter(|(node, attachment)| attachment.detaching && observed.is_lost(node, leader_uptime));
+        let lost = volume.secondaries.iter().filter(|(node, attachment)| {
+            attachment.detaching && observed.is_detach_abandoned(node, volume.row.volume, leader_uptime)
+        });
         actions.extend(
             lost.map(|(node, attachment)| change(node, attachment, SecondaryChange::Detach { force: true })),
         );

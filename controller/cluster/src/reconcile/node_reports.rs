@@ -91,7 +91,7 @@ pub(super) fn lost_owners(
                 .row
                 .owner
                 .as_ref()
-                .is_some_and(|owner| observed.is_lost(owner, leader_uptime))
+                .is_some_and(|owner| observed.is_detach_abandoned(owner, volume.row.volume, leader_uptime))
         })
         .map(|volume| Action::Detach {
             volume: volume.row.volume,

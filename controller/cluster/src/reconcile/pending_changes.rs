@@ -10,6 +10,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, EjectReason, SyncState, decide};
 
 use crate::observed::Observations;
+use crate::placement::failed_pools::is_unusable;
 use crate::status::is_rolled_back;
 
 /// Removes replicas whose removal was still pending when their engine stopped. After a clean shutdown they
@@ -38,7 +39,7 @@ fn may_remove(volume: &Volume, replica: ReplicaId) -> bool {
     volume.phase == VolumePhase::Available && decide(&volume.row, &Change::RequestRemoval { replica }).is_ok()
 }
 
-/// Whether in-sync replicas remain without the `excluded` ones, and all of them are online and not rolled
+/// Whether in-sync replicas remain without the `excluded` ones, and all of them are usable and not rolled
 /// back.
 pub(super) fn remaining_are_ready(
     volume: &Volume,
@@ -55,11 +56,12 @@ pub(super) fn remaining_are_ready(
         && remaining.all(|(id, member)| {
             let report = observed.replica(&member.node, volume.row.volume, *id);
             report.is_some_and(|report| report.state() == ReplicaState::Ready)
+                && !is_unusable(volume, *id, observed)
                 && !is_rolled_back(volume, *id, observed)
         })
 }
 
-/// Removes replaced replicas that were kept while another replica was out of sync. An engine verifies the
+/// Removes replaced replicas once all other replicas are in sync. An engine verifies the
 /// remaining replicas before it removes an in-sync replica. In all other cases the removal is immediate, so
 /// they are checked here.
 pub(super) fn replaced(volumes: &[Volume], observed: &Observations) -> Vec<Action> {

@@ -13,6 +13,7 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::observed::Observations;
+use crate::placement::failed_pools::failure;
 
 /// Time limit for taking a snapshot. The in-sync replicas must be online and consistent, and a repair after
 /// an unclean shutdown must finish first.
@@ -145,7 +146,10 @@ pub(super) fn lost(all: &[Snapshot], observed: &Observations, leader_uptime: Dur
             let missing =
                 || reported_state(snapshot, *replica, copy, observed) == Some(SnapshotReplicaState::Missing);
             let is_lost = match (snapshot.phase, copy.phase) {
-                (SnapshotPhase::Ready, SnapshotReplicaPhase::Ready) => missing(),
+                (SnapshotPhase::Ready, SnapshotReplicaPhase::Ready) => {
+                    // The files of a failed pool may return with its disk.
+                    missing() && failure(observed, &copy.node, &copy.pool).is_none()
+                }
                 // An unfinished snapshot replica does not survive the exit of its satellite. But a silent
                 // node may still be copying, so its snapshot replica is abandoned only if another one is
                 // complete. Otherwise that would lose the snapshot.

@@ -373,6 +373,10 @@ impl<'a> Session<'a> {
                 self.cluster.sessions.complete_check(self.node, response);
                 Ok(())
             }
+            Some(from_satellite::Kind::ProbeResponse(response)) => {
+                self.cluster.sessions.complete_probe(self.node, response);
+                Ok(())
+            }
             Some(from_satellite::Kind::ChunkResponse(response)) => {
                 self.cluster.sessions.complete_chunk(self.node, response);
                 Ok(())
@@ -381,7 +385,7 @@ impl<'a> Session<'a> {
                 Err(Status::invalid_argument("unexpected second hello message"))
             }
             // An unknown message from a newer satellite.
-            Some(from_satellite::Kind::ProbeResponse(_)) | None => Ok(()),
+            None => Ok(()),
         }
     }
 }

@@ -11,6 +11,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
 use crate::observed::{LOST_AFTER, Observations};
+use crate::placement::failed_pools;
 use crate::{drbd_device, recovery};
 
 /// Like [`volume`], with the volume's format and the use of its devices.
@@ -32,6 +33,7 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     };
     let attached = row.row.owner.iter().chain(row.secondaries.keys());
     details.growing_on = attached.filter(is_growing).cloned().collect();
+    details.protected = row.protected;
     details.retired = row.deletion_deferred;
     details
 }
@@ -175,6 +177,11 @@ fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
             error
         };
         (ReplicaState::Failed, reason)
+    } else if let Some(pool) = failed_pools::failure(observed, &member.node, &location.pool) {
+        (
+            ReplicaState::Failed,
+            format!("pool {} has failed: {}", pool.name, pool.error),
+        )
     } else if location.phase == row::ReplicaPhase::Creating {
         (ReplicaState::Creating, String::new())
     } else {
@@ -414,7 +421,7 @@ fn attachment(
         AttachmentRole::Serving => engine(row, observed),
         AttachmentRole::Forwarding => observed.secondary(node, row.row.volume, stored.number),
     };
-    let (state, reason) = attachment_state(node, stored, engine, observed);
+    let (state, reason) = attachment_state(row, node, stored, engine, observed);
     Attachment {
         volume: row.name.clone(),
         node: node.to_owned(),
@@ -446,13 +453,17 @@ fn attachment(
 }
 
 fn attachment_state(
+    row: &row::Volume,
     node: &str,
     stored: &row::Attachment,
     engine: Option<&EngineStatus>,
     observed: &Observations,
 ) -> (AttachmentState, String) {
     if !observed.online(node) {
-        let wait = if stored.detaching {
+        let wait = if stored.detaching && observed.is_detach_blocked(node, row.row.volume) {
+            "; its device was in use, so the detach waits for the node, for --cancel or for --force"
+                .to_owned()
+        } else if stored.detaching {
             format!(
                 "; its engine is declared lost after {} s, or immediately with --force",
                 LOST_AFTER.as_secs()

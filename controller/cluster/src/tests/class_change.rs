@@ -69,8 +69,13 @@ async fn class_change_updates_the_row_and_plans_replica_changes() {
         node("s3", &["fast"]),
     ];
     let steps = |replicas, tag| {
-        let steps = plan_class_change(&volume, &class(replicas, tag), &nodes)
-            .map_err(|rejection| rejection.possible)?;
+        let steps = plan_class_change(
+            &volume,
+            &class(replicas, tag),
+            &volume.row.in_sync().collect(),
+            &nodes,
+        )
+        .map_err(|rejection| rejection.possible)?;
         let summary = steps.into_iter().map(|step| match step {
             Step::Place(location, old) => (format!("{} {}", location.node, location.pool), old),
             Step::Remove(old) => ("removed".to_owned(), Some(old)),

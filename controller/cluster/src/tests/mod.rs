@@ -51,6 +51,7 @@ pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_ca
         scrub: None,
         unformatted: false,
         deletion_deferred: false,
+        protected: false,
         has_import: false,
         rolling_back: false,
         properties: BTreeMap::new(),

@@ -127,6 +127,26 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_VOLUME
     },
     Action {
+        id: "volume-protect",
+        label: "Protect",
+        title: "Protect {volume}",
+        description: "The volume cannot be deleted or rolled back until the protection is lifted.",
+        operation: "volumes_protect",
+        request: "POST /volumes/{volume}/protect",
+        command: "volume set {volume} --protect",
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-unprotect",
+        label: "Lift protection",
+        title: "Lift the protection of {volume}",
+        description: "The volume can be deleted and rolled back again.",
+        operation: "volumes_unprotect",
+        request: "POST /volumes/{volume}/unprotect",
+        command: "volume set {volume} --no-protect",
+        ..ON_VOLUME
+    },
+    Action {
         id: "volume-delete",
         label: "Delete",
         title: "Delete {volume}",

@@ -27,7 +27,12 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
     let params = [("volume", name)];
-    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "backup-create", "volume-delete"] { (button(session, id, &params)) } };
+    let protection = if volume.protected {
+        "volume-unprotect"
+    } else {
+        "volume-protect"
+    };
+    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "backup-create", protection, "volume-delete"] { (button(session, id, &params)) } };
     let state = word(&volume.state);
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
@@ -119,6 +124,10 @@ fn details(volume: &VolumeDetails) -> Markup {
                     ", because a controller must never see a key."
                 } @else { "None" }
             },
+        ),
+        (
+            "Protection",
+            html! { @if volume.protected { "Against deletion and rollback" } @else { "None" } },
         ),
         ("Class", optional(volume.class.as_ref())),
         ("Tenant", optional(volume.tenant.as_ref())),

@@ -17,7 +17,8 @@ use crate::model::filter::{Filter, check_layers};
 use crate::model::group::Group;
 use crate::model::node::Node;
 use crate::model::snapshot::Snapshot;
-use crate::operations::devices::{Offline, provide, release};
+use crate::operations::deletion::release_for_discard;
+use crate::operations::devices::provide;
 use crate::operations::placement::{Target, prepare_volume, wait_until_created, with_fields};
 use crate::properties::Change;
 use crate::reply::{Code, Error, Object, Reply, Result};
@@ -109,7 +110,7 @@ pub(super) async fn roll_back(client: &Client, name: &str, snapshot: &str) -> Re
     let definition = Definition::get(client, name).await?;
     let snapshot = Snapshot::get(client, &definition, snapshot).await?;
     definition.require_volume()?;
-    let nodes = release(client, &definition, |_| true, Offline::Refuse).await?;
+    let nodes = release_for_discard(client, &definition).await?;
     let result = client.trigger(&format!("{}/rollback", snapshot.path())).await;
     if result.is_ok() {
         wait_until_created(client, &definition).await?;

@@ -10,6 +10,20 @@ use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::snapshot;
 use crate::reply::{Code, Entry, Error, Result};
 
+/// Removes all devices before the volume's data is discarded, and returns their nodes. A protected volume keeps
+/// them, because the catalogue would reject the next step.
+pub(crate) async fn release_for_discard(client: &Client, definition: &Definition) -> Result<Vec<String>> {
+    if let Some(volume) = definition.volume().filter(|volume| volume.protected) {
+        let message = format!("{} is protected against deletion and rollback", definition.name());
+        let remedy = format!(
+            "if its data is no longer needed: storctl volume set {} --no-protect",
+            volume.name
+        );
+        return Err(Error::new(Code::InUse, message).remedy(remedy));
+    }
+    release(client, definition, |_| true, Offline::Refuse).await
+}
+
 /// Removes one of several replicas. Returns a warning if the removal is pending.
 pub(crate) async fn remove_replica(
     client: &Client,
@@ -35,7 +49,7 @@ pub(crate) async fn delete_volume(
 ) -> Result<Option<Entry>> {
     let volume = definition.volume();
     if volume.is_some() {
-        release(client, definition, |_| true, Offline::Refuse).await?;
+        release_for_discard(client, definition).await?;
     }
     let untie = |record: &mut DefinitionRecord| {
         record.size_kib = definition.size_kib().filter(|_| keeps_size);
@@ -67,7 +81,7 @@ pub(crate) async fn delete_definition(client: &Client, definition: &Definition) 
         return Err(Error::new(Code::SnapshotExists, message).remedy("delete its snapshots first"));
     }
     if definition.volume().is_some() {
-        release(client, definition, |_| true, Offline::Refuse).await?;
+        release_for_discard(client, definition).await?;
         client.delete(&definition.path()).await?;
     }
     // The record of a volume is deleted with it. Deleting it afterwards could hit a new definition of that name.

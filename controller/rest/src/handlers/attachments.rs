@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{Attach, Probe, Purpose, SecondaryChange};
+use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::row::{Node, Volume, VolumePhase};
 use stor_catalogue::{Action, Outcome, Rejected, load};
@@ -103,7 +104,7 @@ fn not_attached(volume: &str, node: &str) -> Failure {
     Failure::not_found(Kind::Attachment, format!("of volume {volume} on node {node}"))
 }
 
-/// Start attaching a volume to a node.
+/// Start attaching a volume to a node. This withdraws a detach from that node that waits for its device.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/attachments", operation_id = "attachments_create", tag = "attachments",
     params(("volume" = String, Path), MutationOptions), request_body = AttachmentSpec,
     responses((status = 201, body = Attachment, description = "Poll the attachment until its state is attached or failed"),
@@ -140,6 +141,19 @@ pub(super) async fn create(
                 return Err(failure);
             }
         };
+        if !attach.force && withdraws_detach(&mut view, &row, &spec.node).await? {
+            let action = Action::WithdrawDetach(attach);
+            if options.dry_run {
+                view.check(&action).await??;
+                let step = format!("withdraw the detach of volume {name} from node {}", spec.node);
+                return Ok(plan(vec![step], Vec::new()));
+            }
+            drop(view);
+            ctx.propose(action).await??;
+            // What follows is a repeated attach, or a new one if the detach has just finished.
+            attempts += 1;
+            continue;
+        }
         if options.dry_run {
             return dry_run(&mut view, &row, attach)
                 .await
@@ -165,6 +179,16 @@ pub(super) async fn create(
         format!("the state of volume {name} keeps changing concurrently"),
     )
     .remedy("retry the request"))
+}
+
+/// Whether an attach on `node` withdraws a pending detach there. One that is not held up by a busy device or an
+/// offline node may already have removed the device, so it has to finish.
+async fn withdraws_detach(view: &mut ReadView, row: &Volume, node: &str) -> Result<bool, Failure> {
+    Ok(row
+        .user_attachment(node)
+        .is_some_and(|existing| existing.detaching)
+        && (view.observations.is_detach_blocked(node, row.row.volume) || !view.observations.online(node))
+        && load::feature_version(view.rows()).await? >= DATA_GUARDS)
 }
 
 /// Replaces the remedy if a shared attach failed because the volume is attached exclusively.
@@ -248,6 +272,7 @@ async fn build_attach(
     if let Some(existing) = status::user_attachments(row, &view.observations).first()
         && row.attachment.as_ref().is_some_and(|existing| existing.detaching)
         && !(spec.force || options.force || is_secondary)
+        && !withdraws_detach(view, row, &spec.node).await?
     {
         let reason = if existing.reason.is_empty() {
             "Its engine was asked to stop and has not stopped yet.".to_owned()
@@ -263,11 +288,7 @@ async fn build_attach(
              engine",
         ));
     }
-    let current = row
-        .attachment
-        .as_ref()
-        .filter(|existing| existing.purpose == Purpose::User && row.row.owner.as_ref() == Some(&spec.node))
-        .or_else(|| row.secondaries.get(&spec.node));
+    let current = row.user_attachment(&spec.node);
     let transport = match (&spec.transport, current) {
         // A repeated request without a transport keeps the current one.
         (None, Some(existing)) => existing.transport.clone(),
@@ -404,8 +425,13 @@ pub(super) async fn delete(
             view.check(&detach(options.force)).await??;
             let how = if options.force {
                 " and fence its engine without waiting for it"
-            } else {
+            } else if row
+                .user_attachment(&node)
+                .is_some_and(|one| one.transport == "socket")
+            {
                 ""
+            } else {
+                ", as soon as its device is neither mounted nor open"
             };
             return Ok(plan(
                 vec![format!("detach volume {name} from node {node}{how}")],

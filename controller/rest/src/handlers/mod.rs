@@ -42,6 +42,7 @@ mod transfers;
 mod volume_backups;
 mod volume_delete;
 mod volume_items;
+mod volume_protection;
 mod volume_rekey;
 mod volume_update;
 mod volumes;
@@ -78,6 +79,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(orphans::list))
         .routes(routes!(orphans::remove))
         .routes(routes!(node_check::check))
+        .routes(routes!(node_check::ok_to_stop))
         .routes(routes!(node_cordon::cordon))
         .routes(routes!(node_cordon::uncordon))
         .routes(routes!(node_drain::drain))
@@ -101,6 +103,8 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(scrubs::start, scrubs::cancel))
         .routes(routes!(scrubs::acknowledge))
         .routes(routes!(volume_delete::retire))
+        .routes(routes!(volume_protection::protect))
+        .routes(routes!(volume_protection::unprotect))
         .routes(routes!(volume_delete::tombstones))
         .routes(routes!(volumes::replicas_of, replicas::create))
         .routes(routes!(replicas::delete))

@@ -1,13 +1,13 @@
-//! Handler for checking a node's prerequisites.
+//! Handlers for checking a node's prerequisites, and whether it can be stopped.
 
 use axum::response::IntoResponse as _;
 use axum::{Extension, Json};
-use stor_api::objects::NodeCheck;
+use stor_api::objects::{NodeCheck, StopCheck};
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::node_check;
+use stor_cluster::operations::{node_check, node_stop};
 
-use crate::extract::{MutationOptions, Params, PathParams};
+use crate::extract::{MutationOptions, NoParams, Params, PathParams};
 use crate::response::{HandlerResult, plan};
 
 /// Check a node's transports, LVM, clock and data paths.
@@ -27,4 +27,19 @@ pub(super) async fn check(
         return Ok(plan(vec![format!("check node {name}")], Vec::new()));
     }
     Ok(Json(node_check::check(&ctx, &name).await?).into_response())
+}
+
+/// Check whether the machine of a node or controller can be stopped without stopping I/O or losing the quorum.
+///
+/// The status is 200 even if it cannot: read `ok`.
+#[utoipa::path(get, path = "/api/v1/nodes/{node}/ok-to-stop", operation_id = "nodes_ok_to_stop", tag = "nodes",
+    params(("node" = String, Path)),
+    responses((status = 200, body = StopCheck), (status = "default", body = Problem)))]
+pub(super) async fn ok_to_stop(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    let controllers = super::controllers::controllers(ctx.cluster());
+    Ok(Json(node_stop::check(&ctx, &name, controllers).await?).into_response())
 }

@@ -6,9 +6,13 @@ use stor_api::objects::{Mount, Orphan, OrphanRemoval, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::load;
 use stor_catalogue::outcome::Kind;
+use stor_catalogue::row::VolumePhase;
 use stor_cluster::cluster::Context;
+use stor_cluster::removal_guard::{self, about_replicas};
 use stor_cluster::status;
 use stor_proto::satellite::{RemoveOrphans, from_controller};
+use tokio::sync::MutexGuard;
+use uuid::Uuid;
 
 use crate::extract::{Body, ListParams, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
@@ -82,19 +86,20 @@ pub(super) async fn remove(
     let revision = load::node(view.rows(), &node).await?.map_or(0, |row| row.desired);
     let history = load::timeline(view.rows()).await?;
     drop(view);
-    if options.dry_run {
-        let steps = removal
-            .names
-            .iter()
-            .map(|name| format!("remove {name} from pool {pool} on {node}"));
-        return Ok(plan(steps.collect(), Vec::new()));
-    }
     let offline = || {
         Failure::conflict("offline", format!("node {node} is not connected"))
             .remedy("start its satellite, then retry")
     };
     if !ctx.cluster().sessions.is_open(&node) {
         return Err(offline());
+    }
+    let _turn = reject_last_copies(&ctx, &removal.names, options).await?;
+    if options.dry_run {
+        let steps = removal
+            .names
+            .iter()
+            .map(|name| format!("remove {name} from pool {pool} on {node}"));
+        return Ok(plan(steps.collect(), Vec::new()));
     }
     let change = format!("remove {} from pool {pool} on {node}", removal.names.join(", "));
     ctx.audit(&change).await?;
@@ -113,4 +118,39 @@ pub(super) async fn remove(
     }
     ctx.audit_failure(&change, "the node is not connected").await;
     Err(offline())
+}
+
+/// Rejects the removal of orphans whose volume still exists and has no usable replica. They may be all that is left
+/// of it, as on a disk that was replaced and has returned.
+async fn reject_last_copies<'a>(
+    ctx: &'a Context,
+    names: &[String],
+    options: MutationOptions,
+) -> Result<MutexGuard<'a, ()>, Failure> {
+    // File pools name an orphan `VOLUME-ID/FILE`, and thin pools `stor.VOLUME-ID.SUFFIX`.
+    let volume_id = |name: &String| name.split(['/', '.']).find_map(|part| Uuid::parse_str(part).ok());
+    let ids: Vec<String> = names
+        .iter()
+        .filter_map(volume_id)
+        .map(|id| id.to_string())
+        .collect();
+    let mut volumes = load::volumes(ctx.read_view().await?.rows(), &ids).await?;
+    volumes.retain(|volume| volume.phase == VolumePhase::Available && (volume.protected || !options.force));
+    let questions = volumes.iter().flat_map(|volume| about_replicas(volume, &[]));
+    let (evidence, turn) = removal_guard::acquire(ctx.cluster(), questions.collect()).await;
+    let Some(volume) = volumes
+        .iter()
+        .find(|volume| evidence.usable_replicas(volume).is_empty())
+    else {
+        return Ok(turn);
+    };
+    let name = &volume.name;
+    Err(Failure::conflict(
+        "state",
+        format!("the orphans may hold the last data of volume {name}"),
+    )
+    .because("None of its replicas is in sync and readable.")
+    .remedy(format!(
+        "recover or delete the volume first: storctl volume describe {name}"
+    )))
 }

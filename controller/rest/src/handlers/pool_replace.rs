@@ -7,12 +7,14 @@ use stor_api::objects::{Pool, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{PoolKind, StoredPoolSpec};
 use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::outcome::Kind;
+use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
 use stor_catalogue::{Action, Rejected, row};
-use stor_cluster::cluster::Context;
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::observed::Observations;
 use stor_cluster::operations::replicas::reject_data_loss;
 use stor_cluster::placement::failed_pools::has_failed;
+use stor_cluster::removal_guard::{self, about_replicas, about_snapshot};
 use stor_proto::Features;
 use stor_replication::ids::ReplicaId;
 
@@ -58,23 +60,40 @@ pub(super) async fn replace(
         expect: row.revision,
         force: options.force,
     };
+    let (volumes, snapshots) = contents(&mut ctx.read_view().await?, &row).await?;
+    let questions = volumes
+        .iter()
+        .flat_map(|volume| about_replicas(volume, &replicas_in(volume, &row)));
+    let questions = questions
+        .chain(snapshots.iter().flat_map(about_snapshot))
+        .collect();
+    let (evidence, _turn) = removal_guard::acquire(ctx.cluster(), questions).await;
     let mut view = ctx.read_view().await?;
     // This check also keeps the command out of the log while an older controller cannot decode it.
     view.check(&action).await?.map_err(explain_rejection)?;
-    let volumes = load::volumes_matching(view.rows(), VolumeFilter::Node(&node)).await?;
-    let affected = volumes
+    let (volumes, snapshots) = contents(&mut view, &row).await?;
+    drop(view);
+    for volume in volumes
         .iter()
-        .filter(|volume| !replicas_in(volume, &row).is_empty());
-    // Only the nodes' reports show which of the other replicas are missing, corrupt or rolled back.
-    let available = |volume: &&row::Volume| volume.phase == row::VolumePhase::Available && !options.force;
-    for volume in affected.clone().filter(available) {
-        reject_data_loss(volume, &replicas_in(volume, &row), &view)?;
+        .filter(|volume| volume.phase == row::VolumePhase::Available)
+    {
+        reject_data_loss(volume, &replicas_in(volume, &row), &evidence, options.into())?;
+    }
+    let is_lost = |one: &&Snapshot| !evidence.snapshot_survives(one, |copy| !copy.is_at(&node, &name));
+    if let Some(lost) = snapshots.iter().find(is_lost).filter(|_| !options.force) {
+        return Err(explain_rejection(Rejected::InUse {
+            object: Object::new(Kind::Pool, format!("{name} on {node}")),
+            by: format!("it holds the last good replica of snapshot {}", lost.full_name()),
+        }));
     }
     if options.dry_run {
-        steps.extend(affected.map(|volume| format!("rebuild the replica of volume {}", volume.name)));
+        steps.extend(
+            volumes
+                .iter()
+                .map(|volume| format!("rebuild the replica of volume {}", volume.name)),
+        );
         return Ok(plan(steps, Vec::new()));
     }
-    drop(view);
     ctx.propose(action).await?.map_err(explain_rejection)?;
     let response = show_pool(&ctx, &name, &node, StatusCode::ACCEPTED).await;
     response.map_err(Failure::after_change)
@@ -138,6 +157,19 @@ fn spec(row: &row::Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failu
         shown: storage.shown,
         ..PoolSpec::default()
     })
+}
+
+/// The volumes and ready snapshots that have a replica in the pool.
+async fn contents(
+    view: &mut ReadView,
+    pool: &row::Pool,
+) -> Result<(Vec<row::Volume>, Vec<Snapshot>), Failure> {
+    let StoredPoolSpec { name, node, .. } = &pool.spec;
+    let mut volumes = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
+    volumes.retain(|volume| !replicas_in(volume, pool).is_empty());
+    let mut snapshots = snapshot::snapshots(view.rows(), SnapshotFilter::StoredOn(node, Some(name))).await?;
+    snapshots.retain(|one| one.phase == SnapshotPhase::Ready);
+    Ok((volumes, snapshots))
 }
 
 fn replicas_in(volume: &row::Volume, pool: &row::Pool) -> Vec<ReplicaId> {

@@ -12,7 +12,7 @@ use stor_api::objects::{AdoptionRequest, CatalogueInfo, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::accept_rollback::accept_rollback;
+use stor_cluster::operations::accept_rollback::{OlderData, older_data};
 use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery::{self, AdoptError, AdoptionPlan, Findings, RecoveryStatus};
 use stor_cluster::status;
@@ -91,13 +91,11 @@ pub(super) async fn adopt(
         let mut view = ctx.read_view().await?;
         let (id, row) = resolve_volume(&mut view, &name, spec.id.as_deref()).await?;
         if let Some(row) = row.as_ref().filter(|row| !row.unverified) {
-            if let Some((action, node)) = accept_rollback(row, &view.observations) {
-                // Keeps the command out of the log while an older controller could not decode it.
-                view.check(&action).await??;
-                drop(view);
-                return adopt_rolled_back(&ctx, &name, (action, node), force, options.dry_run).await;
+            let observed = view.end();
+            if let Some(older) = older_data(&ctx, row).await? {
+                return adopt_older(&ctx, &name, older, force, options.dry_run).await;
             }
-            lock(&ctx, row, view.end()).await?;
+            lock(&ctx, row, observed).await?;
             continue;
         }
         let (observed, mut nodes) = (view.observations.clone(), Vec::new());
@@ -134,15 +132,14 @@ pub(super) async fn adopt(
     }
 }
 
-/// Adopts a volume from a rolled-back replica, accepting the loss of the later writes.
-async fn adopt_rolled_back(
+/// Adopts a volume from a stale or rolled-back replica, accepting the loss of the later writes.
+async fn adopt_older(
     ctx: &Context,
     name: &str,
-    (action, node): (Action, &str),
+    OlderData { action, node, loss }: OlderData,
     force: bool,
     dry_run: bool,
 ) -> HandlerResult {
-    let loss = format!("the replica on {node} was rolled back and is missing acknowledged writes");
     if dry_run {
         let force_note = if force {
             ""

@@ -14,6 +14,7 @@ use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::observed::Observations;
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
+use stor_cluster::placement::failed_pools::failure;
 use stor_cluster::recovery;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{Lineage, ReplicaId};
@@ -84,7 +85,7 @@ pub(super) async fn undo(
     .await
 }
 
-/// Returns the ready snapshot replicas on online nodes. One that shares a pool with a failed volume replica
+/// Returns the ready snapshot replicas in working pools. One that shares a pool with a failed volume replica
 /// is omitted if there are others, because the same disk would fail again.
 fn usable_sources<'a>(
     volume: &row::Volume,
@@ -108,7 +109,9 @@ fn usable_sources<'a>(
         .iter()
         .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
     let online: BTreeMap<ReplicaId, &SnapshotReplica> = ready
-        .filter(|(_, copy)| observed.online(&copy.node))
+        .filter(|(_, copy)| {
+            observed.online(&copy.node) && failure(observed, &copy.node, &copy.pool).is_none()
+        })
         .map(|(replica, copy)| (*replica, copy))
         .collect();
     let mut healthy = online.clone();

@@ -7,11 +7,15 @@ use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
+use serde::Deserialize;
 use stor_api::objects::{Deletion, Page, Tombstone, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::command::{ForcedDelete, Purpose};
+use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::load;
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::{Action, Rejected, row};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_volume;
@@ -20,25 +24,86 @@ use stor_cluster::status;
 use stor_replication::volume_row::Rejection;
 
 use super::volumes::show_volume;
-use crate::extract::{IfMatch, ListParams, MutationOptions, Params, PathParams};
+use crate::extract::{IfMatch, ListParams, MutationOptions, Params, PathParams, flag};
 use crate::problem::{Failure, NOT_FOUND};
 use crate::response::{HandlerResult, change, no_content, paginate, plan};
 
 /// Maximum attempts of a forced delete when the view changes between the read and the proposal.
 const MAX_ATTEMPTS: u32 = 8;
 
+/// Query parameters of a volume's deletion.
+#[derive(Clone, Copy, Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DeleteOptions {
+    /// Change nothing, and return a Plan of what would happen.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(value_type = bool, required = false)]
+    dry_run: bool,
+    /// Do not wait for the volume's nodes.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(value_type = bool, required = false)]
+    force: bool,
+    /// Also delete the volume's snapshots. If the request is rejected, they all remain.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(value_type = bool, required = false)]
+    snapshots: bool,
+}
+
+/// Returns the command, and the dry-run steps for the snapshots that it deletes.
+async fn draft(
+    view: &mut ReadView,
+    row: &row::Volume,
+    options: DeleteOptions,
+    expect: Option<u64>,
+    absent: bool,
+) -> Result<(Action, Vec<String>), Failure> {
+    let mut steps = Vec::new();
+    if options.snapshots {
+        let all = snapshot::snapshots(view.rows(), SnapshotFilter::Volume(row.row.volume)).await?;
+        steps.extend(
+            all.iter()
+                .filter(|one| one.is_live())
+                .map(|one| format!("delete snapshot {}", one.full_name())),
+        );
+    }
+    let (name, force) = (row.name.clone(), options.force.then(|| forced(row, view)));
+    if steps.is_empty() {
+        return Ok((
+            Action::DeleteVolume {
+                name,
+                expect,
+                absent,
+                force,
+            },
+            steps,
+        ));
+    }
+    let action = Action::DeleteVolumeAndSnapshots {
+        name,
+        expect,
+        absent,
+        force,
+    };
+    // Keeps the command out of the log while an older controller cannot decode it.
+    if load::feature_version(view.rows()).await? < DATA_GUARDS {
+        view.check(&action).await??;
+    }
+    Ok((action, steps))
+}
+
 /// Delete a detached volume.
 ///
 /// With `force`, the volume is deleted immediately, without waiting for its nodes. It may then also be
 /// attached on an offline node, whose engine is fenced.
-#[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), MutationOptions),
+#[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), DeleteOptions),
     responses((status = 202, body = VolumeDetails, description = "The deletion has finished when the volume is no longer found"),
         (status = 200, body = Deletion, description = "Deleted with force"), (status = 204, description = "Deleted"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+    Params(options): Params<DeleteOptions>,
     IfMatch(expect): IfMatch,
 ) -> HandlerResult {
     if options.force {
@@ -50,24 +115,19 @@ pub(super) async fn delete(
     if !no_data {
         reject_if_catalogue_stale(&row, &view)?;
     }
-    let action = Action::DeleteVolume {
-        name: name.clone(),
-        expect,
-        absent: no_data,
-        force: None,
-    };
+    let (action, mut steps) = draft(&mut view, &row, options, expect, no_data).await?;
     let explain = |rejection| explain(rejection, !no_data && is_attached(&row));
     if options.dry_run {
         view.check(&action).await?.map_err(explain)?;
-        let steps = row.row.replicas.values().map(|member| {
+        steps.extend(row.row.replicas.values().map(|member| {
             let wait = if view.observations.online(&member.node) {
                 ""
             } else {
                 ", as soon as it is connected"
             };
             format!("remove the replica on node {}{wait}", member.node)
-        });
-        return Ok(plan(steps.collect(), Vec::new()));
+        }));
+        return Ok(plan(steps, Vec::new()));
     }
     drop(view);
     ctx.propose(action).await?.map_err(explain)?;
@@ -89,7 +149,9 @@ fn is_attached(row: &row::Volume) -> bool {
 
 /// Converts the rejection of a deletion. Unless an attachment blocks it, only snapshots keep a volume in use.
 fn explain(rejection: Rejected, blocked_by_attachment: bool) -> Failure {
-    if blocked_by_attachment || !matches!(rejection, Rejected::InUse { .. }) {
+    if blocked_by_attachment
+        || !matches!(&rejection, Rejected::InUse { object, .. } if object.kind == Kind::Volume)
+    {
         return rejection.into();
     }
     Failure::from(rejection).remedy(
@@ -137,25 +199,23 @@ pub(super) async fn retire(
 async fn force_delete(
     ctx: &Context,
     name: String,
-    options: MutationOptions,
+    options: DeleteOptions,
     expect: Option<u64>,
 ) -> HandlerResult {
     for _ in 0..MAX_ATTEMPTS {
         let mut view = ctx.read_view().await?;
         let row = require_volume(&mut view, &name).await?;
         reject_if_catalogue_stale(&row, &view)?;
-        reject_if_attached(&row, &view)?;
-        let action = Action::DeleteVolume {
-            name: name.clone(),
-            expect,
-            absent: false,
-            force: Some(forced(&row, &view)),
-        };
+        // Do not advise a detach if the deletion would be rejected anyway.
+        if !row.protected {
+            reject_if_attached(&row, &view)?;
+        }
+        let (action, snapshot_steps) = draft(&mut view, &row, options, expect, false).await?;
         if options.dry_run {
             view.check(&action)
                 .await?
                 .map_err(|rejection| explain(rejection, false))?;
-            return Ok(plan(steps(&row, &view), Vec::new()));
+            return Ok(plan([snapshot_steps, steps(&row, &view)].concat(), Vec::new()));
         }
         drop(view);
         match ctx.propose(action).await? {

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 
 use super::mutation::segment;
 use super::{Client, Error, Filter, Wish};
-use crate::objects::{Node, NodeChange, NodeCheck, NodeDetails, NodeUpdate, Plan};
+use crate::objects::{Node, NodeChange, NodeCheck, NodeDetails, NodeUpdate, Plan, StopCheck};
 
 impl Client {
     /// Like [`Client::nodes`], with all fields.
@@ -21,6 +21,12 @@ impl Client {
     pub async fn check_node(&self, name: &str) -> Result<NodeCheck, Error> {
         let path = format!("/api/v1/nodes/{}/check", segment(name));
         self.call(&reqwest::Method::POST, &path, None).await?.read(&path)
+    }
+
+    /// Checks whether the machine of a node or controller can be stopped without an outage.
+    pub async fn ok_to_stop(&self, name: &str) -> Result<StopCheck, Error> {
+        self.get(&format!("/api/v1/nodes/{}/ok-to-stop", segment(name)))
+            .await
     }
 
     /// Changes a node's address, its properties, or both.

@@ -119,6 +119,9 @@ pub struct VolumeDetails {
     /// Whether the volume was deleted and is kept only for its snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
+    /// Whether the volume is protected against deletion and rollback.
+    #[serde(default)]
+    pub protected: bool,
 }
 
 impl VolumeDetails {
@@ -133,6 +136,7 @@ impl VolumeDetails {
             idle_on: Vec::new(),
             growing_on: Vec::new(),
             retired: false,
+            protected: false,
         }
     }
 }

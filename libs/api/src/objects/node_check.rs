@@ -1,4 +1,4 @@
-//! API objects for the check of a node's prerequisites.
+//! API objects for the checks of a node: its prerequisites, and whether it can be stopped.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -80,6 +80,52 @@ impl NodeCheck {
             node: node.to_owned(),
             result: worst.unwrap_or(CheckResult::Failed),
             findings,
+        }
+    }
+}
+
+/// Whether a machine can be stopped now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StopCheck {
+    /// The node or controller on the machine.
+    pub name: String,
+    /// Whether there is no obstacle.
+    pub ok: bool,
+    /// What would stop with the machine.
+    pub obstacles: Vec<StopObstacle>,
+}
+
+impl StopCheck {
+    /// Creates the result from its obstacles.
+    pub fn new(name: String, obstacles: Vec<StopObstacle>) -> Self {
+        Self {
+            name,
+            ok: obstacles.is_empty(),
+            obstacles,
+        }
+    }
+}
+
+/// A reason not to stop a machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StopObstacle {
+    /// The affected object, such as `volume/db1`.
+    pub object: String,
+    /// What would happen.
+    pub message: String,
+    /// What removes the obstacle.
+    pub remedy: String,
+}
+
+impl StopObstacle {
+    /// Creates an obstacle.
+    pub fn new(object: String, message: String, remedy: String) -> Self {
+        Self {
+            object,
+            message,
+            remedy,
         }
     }
 }

@@ -26,10 +26,11 @@ impl<P: Payload> Engine<P> {
     /// was restored from a backup or rolled back.
     pub(super) fn matches_catalogue(&self, replica: ReplicaId, info: &Info) -> bool {
         let joined = self.row.replicas.get(&replica).and_then(|member| member.joined);
-        info.in_sync
+        let knows_membership =
+            info.in_sync && joined.is_some_and(|joined| info.stored.config.next() >= joined);
+        (knows_membership || self.row.is_revived(replica))
             && info.lineage == self.row.lineage
             && info.size >= self.row.size
-            && joined.is_some_and(|joined| info.stored.config.next() >= joined)
             && !self.is_rolled_back(replica, self.min_milestone())
     }
 

@@ -198,6 +198,12 @@ impl Wait {
     }
 
     pub(super) fn remedy(&self, row: &row::Volume) -> String {
+        if let (Operation::Detach(node), Cause::SystemError { .. }) = (&self.operation, &self.cause) {
+            return format!(
+                "unmount or close the device on {node}, or keep it: storctl volume detach {} --node {node} --cancel",
+                row.name
+            );
+        }
         self.cause.remedy(row, &self.operation)
     }
 

@@ -1,0 +1,154 @@
+//! The guard before a copy of data is destroyed: fresh, positive evidence that another copy is usable.
+//!
+//! The catalogue and the nodes' reports say what was true some seconds ago. The guard therefore has the nodes look at
+//! their storage now. A copy counts only if its node names it, so silence, a timeout and an incomplete answer all
+//! keep the data. A satellite that is too old to be asked is judged by its last report.
+//!
+//! Non-goal: finding wrong bytes, which takes a scrub. `docs/dev/control-plane.md` lists the guarded paths.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use stor_catalogue::row::Volume;
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
+use stor_proto::Features;
+use stor_proto::satellite::{ProbeResponse, ReplicaState, SnapshotReplicaState};
+use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::{ReplicaEntry, SyncState};
+use tokio::sync::MutexGuard;
+
+use crate::cluster::Cluster;
+use crate::observed::Observations;
+use crate::placement::failed_pools::{failure, is_unusable};
+use crate::status::is_rolled_back;
+
+/// A node answers within 3 s even if a disk hangs, and a client tries the next controller after 10 s.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Interval at which a new leader checks whether a node has reported.
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A node, and the volume whose replicas and snapshot replicas it is asked about.
+pub type Question = (String, VolumeId);
+
+/// The questions about the in-sync replicas that remain without those in `removed`.
+pub fn about_replicas(volume: &Volume, removed: &[ReplicaId]) -> Vec<Question> {
+    let remaining = volume.row.in_sync().filter(|id| !removed.contains(id));
+    let members = remaining.filter_map(|id| volume.row.replicas.get(&id));
+    members
+        .map(|member| (member.node.clone(), volume.row.volume))
+        .collect()
+}
+
+/// The questions about all replicas of a snapshot.
+pub fn about_snapshot(snapshot: &Snapshot) -> Vec<Question> {
+    let copies = snapshot.replicas.values();
+    copies.map(|copy| (copy.node.clone(), snapshot.volume)).collect()
+}
+
+/// What the nodes have just confirmed.
+#[derive(Debug)]
+pub struct Evidence {
+    /// `None` stands for a connected satellite that cannot be asked.
+    answers: BTreeMap<Question, Option<ProbeResponse>>,
+    observed: Observations,
+}
+
+/// Gathers evidence, and waits for the caller's turn to remove something. The caller then reads the catalogue, checks
+/// the removal and proposes it, and only then drops the turn. It must not hold a read view now. Cancel-safe.
+pub async fn acquire(cluster: &Cluster, questions: Vec<Question>) -> (Evidence, MutexGuard<'_, ()>) {
+    let mut evidence = Evidence::gather(cluster, questions).await;
+    // Each earlier turn ends with the timeout of its proposals.
+    let turn = cluster.removals.turn.lock().await;
+    evidence.observed = cluster.observed.snapshot();
+    (evidence, turn)
+}
+
+impl Evidence {
+    /// Asks the nodes concurrently. Cancel-safe.
+    pub(crate) async fn gather(cluster: &Cluster, questions: Vec<Question>) -> Self {
+        let ask = |(node, volume): Question| async move {
+            while cluster.observed.snapshot().last(&node).is_none() && !cluster.grace_period_over() {
+                tokio::time::sleep(REPORT_POLL_INTERVAL).await;
+            }
+            let features = cluster.observed.snapshot().node(&node)?.features;
+            if !features.contains(Features::REPLICA_PROBE) {
+                return cluster.sessions.is_open(&node).then_some(((node, volume), None));
+            }
+            let answer = cluster.sessions.probe_replicas(&node, volume.to_string()).await?;
+            Some(((node, volume), Some(answer)))
+        };
+        let distinct = BTreeSet::from_iter(questions).into_iter();
+        let answers =
+            join_all(distinct.map(|question| tokio::time::timeout(PROBE_TIMEOUT, ask(question)))).await;
+        Self {
+            answers: answers.into_iter().flatten().flatten().collect(),
+            observed: cluster.observed.snapshot(),
+        }
+    }
+
+    /// Whether the node has answered any question.
+    pub(crate) fn has_answer_from(&self, node: &str) -> bool {
+        self.answers.keys().any(|(asked, _)| asked == node)
+    }
+
+    /// Whether a replica can be read, in sync or not.
+    pub(crate) fn is_readable(&self, volume: &Volume, id: ReplicaId) -> bool {
+        let Some(member) = volume.row.replicas.get(&id) else {
+            return false;
+        };
+        let is_confirmed = match self.answers.get(&(member.node.clone(), volume.row.volume)) {
+            Some(Some(answer)) => answer.replicas.contains(&id.0),
+            Some(None) => {
+                let report = self.observed.replica(&member.node, volume.row.volume, id);
+                report.is_some_and(|report| report.state() == ReplicaState::Ready)
+            }
+            None => false,
+        };
+        is_confirmed && !is_unusable(volume, id, &self.observed)
+    }
+
+    /// The replicas that have every write, can be read, and are not about to be removed.
+    pub fn usable_replicas(&self, volume: &Volume) -> BTreeSet<ReplicaId> {
+        let usable = volume.row.replicas.iter().filter(|(id, member)| {
+            member.state == SyncState::InSync
+                && !member.pending_removal
+                && self.is_readable(volume, **id)
+                && !is_rolled_back(volume, **id, &self.observed)
+        });
+        usable.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the volume keeps its data without the replicas in `removed`.
+    pub(crate) fn volume_survives(&self, volume: &Volume, removed: &[ReplicaId]) -> bool {
+        // Only replicas that were never in sync are exempt. A stale replica may hold the only remaining data.
+        let mut members = removed.iter().filter_map(|id| volume.row.replicas.get(id));
+        members.all(ReplicaEntry::is_new)
+            || self
+                .usable_replicas(volume)
+                .iter()
+                .any(|id| !removed.contains(id))
+    }
+
+    /// Whether a snapshot has a usable replica among those for which `stays` holds.
+    pub fn snapshot_survives(&self, snapshot: &Snapshot, stays: impl Fn(&SnapshotReplica) -> bool) -> bool {
+        let name = snapshot.id.to_string();
+        snapshot.replicas.iter().any(|(id, copy)| {
+            let is_confirmed = match self.answers.get(&(copy.node.clone(), snapshot.volume)) {
+                Some(Some(answer)) => answer
+                    .snapshots
+                    .iter()
+                    .any(|key| key.snapshot_id == name && key.replica == id.0),
+                Some(None) => {
+                    let report = self.observed.snapshot_replica(&copy.node, snapshot.id, *id);
+                    report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
+                }
+                None => false,
+            };
+            is_confirmed
+                && stays(copy)
+                && copy.phase == SnapshotReplicaPhase::Ready
+                && failure(&self.observed, &copy.node, &copy.pool).is_none()
+        })
+    }
+}
