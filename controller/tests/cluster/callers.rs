@@ -29,7 +29,7 @@ enum Audience {
 }
 
 /// The callers that each method allows.
-const ALLOWED_CALLERS: [(&str, Audience); 16] = [
+const ALLOWED_CALLERS: [(&str, Audience); 17] = [
     // Authenticated by the join token in the request.
     ("/stor.trust.v1.Members/Join", Audience::Public),
     ("/stor.trust.v1.Members/CheckEnrollment", Audience::Public),
@@ -42,6 +42,7 @@ const ALLOWED_CALLERS: [(&str, Audience); 16] = [
     ("/stor.peer.v1.Peer/Append", Audience::Controllers),
     ("/stor.peer.v1.Peer/Raft", Audience::Controllers),
     ("/stor.peer.v1.Peer/Snapshot", Audience::Controllers),
+    ("/stor.peer.v1.Peer/CopyCatalogue", Audience::Controllers),
     ("/stor.peer.v1.Peer/Forward", Audience::Controllers),
     ("/stor.peer.v1.Peer/Identify", Audience::Public),
     ("/stor.peer.v1.Peer/Announce", Audience::Controllers),

@@ -48,6 +48,9 @@ impl Counters for Status {
         }
         for job in &mut self.backup_jobs {
             job.done_bytes = 0;
+            if job.state() == crate::satellite::BackupJobState::Running {
+                job.summary.clear();
+            }
         }
         self.replicas.iter_mut().for_each(Counters::clear_counters);
         self.engines.iter_mut().for_each(Counters::clear_counters);

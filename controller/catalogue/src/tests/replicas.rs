@@ -114,9 +114,10 @@ async fn replica_move_never_reduces_the_in_sync_count() {
     );
     let updated = row(c.run(add(2, 0)).await);
     assert!(
-        updated.replicas[&ReplicaId(0)].pending_removal,
-        "the reply to the addition must mark the old replica for removal"
+        !updated.replicas[&ReplicaId(0)].pending_removal,
+        "the old replica must stay until the leader has evidence of the others"
     );
+    c.remove_replaced("v1").await;
     assert_eq!(
         replicas(&mut c).await,
         [
@@ -145,10 +146,20 @@ async fn replica_move_never_reduces_the_in_sync_count() {
 }
 
 #[tokio::test]
+async fn addition_marks_the_replaced_replica_at_earlier_feature_versions() {
+    let mut c = with_move_in_progress().await;
+    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
+    let to = feature_version::DATA_GUARDS - 1;
+    c.run(Action::RaiseFeatureVersion { to }).await.unwrap();
+    assert!(row(c.run(add(2, 0)).await).replicas[&ReplicaId(0)].pending_removal);
+}
+
+#[tokio::test]
 async fn ejected_move_source_is_removed_when_its_replacement_joins() {
     let mut c = with_move_in_progress().await;
     row(c.run(remove(0, 0, EjectReason::Unreachable)).await);
     row(c.run(add(2, 1)).await);
+    c.remove_replaced("v1").await;
     assert_eq!(
         replicas(&mut c).await,
         [
@@ -164,6 +175,7 @@ async fn replaced_replica_stays_while_another_is_out_of_sync() {
     let mut c = with_move_in_progress().await;
     row(c.run(remove(1, 0, EjectReason::Unreachable)).await);
     row(c.run(add(2, 1)).await);
+    c.remove_replaced("v1").await;
     let all = [
         replica_state(0, "s1", true, false),
         replica_state(1, "s2", false, false),
@@ -183,11 +195,13 @@ async fn replaced_replica_stays_while_another_is_out_of_sync() {
     modified.replicas.get_mut(&ReplicaId(2)).unwrap().pending_removal = true;
     assert_eq!(volume.replaced(&modified).len(), 0);
     row(c.run(add(1, 2)).await);
+    c.remove_replaced("v1").await;
     assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));
     // The replacement is ejected before the old replica has been removed.
     row(c.run(remove(2, 3, EjectReason::Unreachable)).await);
     assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, false));
     row(c.run(add(2, 4)).await);
+    c.remove_replaced("v1").await;
     assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));
 }
 

@@ -73,6 +73,7 @@ async fn restored_volume_moves_off_its_initial_snapshot_replica() {
         size: None,
     };
     row(c.run(change(3, caught_up, "k1")).await);
+    c.remove_replaced("v3").await;
     let restored = c.volume("v3").await.row;
     assert!(
         restored.replicas[&ReplicaId(1)].pending_removal && !restored.replicas[&ReplicaId(0)].pending_removal

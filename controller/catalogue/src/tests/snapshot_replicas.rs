@@ -149,6 +149,7 @@ async fn move_replica(c: &mut Catalogue, revision: u64, config: u64) {
     row(c.run(place_on_s3(revision, Some(1))).await);
     c.run(observed("s3", 1, 2)).await.unwrap();
     add(c, 2, config).await;
+    c.remove_replaced("v1").await;
     remove(c, 1, config + 1, EjectReason::Operator).await;
 }
 

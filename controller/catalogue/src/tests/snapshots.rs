@@ -473,8 +473,6 @@ async fn audit_log_names_the_object_of_each_change() {
 #[tokio::test]
 async fn new_replica_takes_part_in_a_pending_snapshot() {
     let (mut c, revision) = replicas::with_third_node().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
     row(c.run(replicas::place_on_s3(revision, Some(0))).await);
     c.run(create_snapshots(1, "a", &[1])).await.unwrap();
     c.run(observed("s3", 1, 2)).await.unwrap();
