@@ -68,15 +68,6 @@ impl Catalogue {
         load::volume_named(&mut self.conn, name).await.unwrap().unwrap()
     }
 
-    /// Requests the removal of the replaced replicas, as the leader does once it has evidence of the others.
-    pub(crate) async fn remove_replaced(&mut self, name: &str) {
-        let found = self.volume(name).await;
-        for replica in found.replaced(&found.row) {
-            let volume = found.row.volume;
-            self.run(Action::RemoveReplica { volume, replica }).await.unwrap();
-        }
-    }
-
     pub(crate) async fn desired(&mut self, node: &str) -> u64 {
         load::node(&mut self.conn, node).await.unwrap().unwrap().desired
     }

@@ -28,6 +28,17 @@ pub(super) fn place_on_s3(revision: u64, replaces: Option<u32>) -> Action {
     }
 }
 
+impl Catalogue {
+    /// Requests the removal of the replaced replicas, as the leader does once it has evidence of the others.
+    pub(super) async fn remove_replaced(&mut self, name: &str) {
+        let found = self.volume(name).await;
+        for replica in found.replaced(&found.row) {
+            let volume = found.row.volume;
+            self.run(Action::RemoveReplica { volume, replica }).await.unwrap();
+        }
+    }
+}
+
 fn request_removal(replica: u32) -> Action {
     Action::RemoveReplica {
         volume: id(1),
