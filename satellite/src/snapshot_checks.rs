@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use stor_proto::satellite::SnapshotVerification;
 use stor_replication::range::{ByteRange, REGION, SECTOR};
 use stor_satellite_network::peer_tls::Peers;
+use stor_satellite_storage::pool::checked::Candidate;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use stor_satellite_storage::pool::store::ReplicaStore;
 
@@ -30,7 +31,7 @@ enum Kind {
 
 #[derive(Clone, Debug)]
 enum Task {
-    Verify(SnapshotVerification),
+    Verify(SnapshotVerification, RebuildSpec),
     Repair(RebuildSpec),
 }
 
@@ -41,40 +42,24 @@ impl Task {
         key: SnapshotReplicaKey,
         wanted: &DesiredSnapshotReplica,
     ) -> Vec<(Kind, Self)> {
-        if wanted.action != SnapshotAction::Keep {
+        let (SnapshotAction::Keep, Some(spec)) = (wanted.action, &wanted.repair) else {
             return Vec::new();
-        }
-        let verify = wanted
-            .verify
-            .filter(|scrub| store.findings(key, |found| found.verified_run != scrub.run));
-        let repair = wanted
-            .repair
-            .clone()
-            .filter(|_| store.findings(key, |found| !found.damaged.is_clear()));
-        let verify = verify.map(|scrub| (Kind::Verify, Self::Verify(scrub)));
-        verify
-            .into_iter()
-            .chain(repair.map(|spec| (Kind::Repair, Self::Repair(spec))))
-            .collect()
+        };
+        let (run, is_damaged) = store.findings(key, |found| (found.verified_run, !found.damaged.is_clear()));
+        let verify = wanted.verify.filter(|scrub| scrub.run != run);
+        let verify = verify.map(|scrub| (Kind::Verify, Self::Verify(scrub, spec.clone())));
+        let repair = is_damaged.then(|| (Kind::Repair, Self::Repair(spec.clone())));
+        verify.into_iter().chain(repair).collect()
     }
 
     /// Whether only the token differs, which is renewed regularly.
     fn is_same(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Verify(one), Self::Verify(other)) => one == other,
+            (Self::Verify(one, _), Self::Verify(other, _)) => one == other,
             (Self::Repair(one), Self::Repair(other)) => one.sources == other.sources,
             _ => false,
         }
     }
-}
-
-/// Whether the desired state asks for a check that has not ended.
-pub(crate) fn has_work(
-    store: &ReplicaStore,
-    key: SnapshotReplicaKey,
-    wanted: &DesiredSnapshotReplica,
-) -> bool {
-    wanted.repair.is_some() || !Task::due(store, key, wanted).is_empty()
 }
 
 /// A check that is running or waits for its retry.
@@ -93,8 +78,8 @@ struct Check {
 pub(crate) struct SnapshotChecks(BTreeMap<(SnapshotReplicaKey, Kind), Check>);
 
 impl SnapshotChecks {
-    /// Starts the checks that are due and stops all others. `wanted` includes every snapshot replica that
-    /// [has work](has_work), and `stores` holds the open pools.
+    /// Starts the checks that are due and stops all others. `wanted` includes every snapshot replica with
+    /// sources for a repair, and `stores` holds the open pools.
     pub(crate) fn reconcile<'a>(
         &mut self,
         peers: &Peers,
@@ -163,6 +148,22 @@ impl SnapshotChecks {
     }
 }
 
+/// A connection to another snapshot replica, or the error that ended it.
+type Source = Result<SourceClient, String>;
+
+fn read_each(sources: &mut [Source], range: ByteRange) -> impl Iterator<Item = Option<Candidate>> {
+    sources.iter_mut().map(move |source| {
+        let read = source.as_mut().ok()?.read(range);
+        read.map_err(|error| *source = Err(error)).ok()?
+    })
+}
+
+/// Waits until reading `bytes` has taken as long as `rate` demands, or until the check is stopped.
+fn pace(started: Instant, bytes: u64, rate: u64) {
+    let micros = (bytes * 1_000_000).checked_div(rate).unwrap_or(0);
+    thread::park_timeout(Duration::from_micros(micros).saturating_sub(started.elapsed()));
+}
+
 struct Job {
     peers: Peers,
     store: ReplicaStore,
@@ -174,7 +175,7 @@ impl Job {
     fn spawn(self, task: Task) -> Option<JoinHandle<()>> {
         let spawned = thread::Builder::new().name("check-snapshot".to_owned()).spawn(move || {
             let (operation, result) = match task {
-                Task::Verify(scrub) => ("verify", self.verify(scrub)),
+                Task::Verify(scrub, spec) => ("verify", self.verify(scrub, &spec)),
                 Task::Repair(spec) => ("repair", self.repair(&spec)),
             };
             if let Err(error) = result {
@@ -187,7 +188,31 @@ impl Job {
             .ok()
     }
 
-    fn verify(&self, scrub: SnapshotVerification) -> io::Result<()> {
+    fn connect(&self, spec: &RebuildSpec) -> Vec<Source> {
+        let connect = |source| SourceClient::open(&self.peers, source, self.key, spec.token.bytes());
+        spec.sources.iter().map(connect).collect()
+    }
+
+    /// Returns whether data remains in unconfirmed regions.
+    fn confirm(&self, rate: u64, spec: &RebuildSpec) -> io::Result<bool> {
+        let mut data = self.store.open_snapshot(self.key)?;
+        let (mut sources, mut at, mut has_changed) = (None, 0, false);
+        while let Some(region) = data.next_unconfirmed(at)
+            && !self.stop.load(Ordering::Relaxed)
+        {
+            let (started, sources) = (Instant::now(), sources.get_or_insert_with(|| self.connect(spec)));
+            has_changed |= data.confirm(region, &mut |range| read_each(sources, range).collect())?;
+            pace(started, region.len, rate);
+            at = region.end();
+        }
+        if has_changed {
+            data.store_confirmed()?;
+        }
+        Ok(data.next_unconfirmed(0).is_some())
+    }
+
+    fn verify(&self, scrub: SnapshotVerification, spec: &RebuildSpec) -> io::Result<()> {
+        let unconfirmed = self.confirm(scrub.rate, spec)?;
         let data = self.store.open_snapshot(self.key)?;
         let mut at = if data.is_checked() {
             data.skip_hole(0)
@@ -207,21 +232,18 @@ impl Job {
                 .iter()
                 .filter(|sector| **sector != [0; 4096])
                 .count();
-            let micros = (sectors as u64 * SECTOR * 1_000_000)
-                .checked_div(scrub.rate)
-                .unwrap_or(0);
-            thread::park_timeout(Duration::from_micros(micros).saturating_sub(started.elapsed()));
+            pace(started, sectors as u64 * SECTOR, scrub.rate);
             at = data.skip_hole(range.end());
         }
-        self.store
-            .findings(self.key, |found| found.verified_run = scrub.run);
+        self.store.findings(self.key, |found| {
+            (found.verified_run, found.unconfirmed) = (scrub.run, unconfirmed);
+        });
         Ok(())
     }
 
     fn repair(&self, spec: &RebuildSpec) -> io::Result<()> {
         let data = self.store.open_snapshot(self.key)?;
-        let connect = |source| SourceClient::open(&self.peers, source, self.key, spec.token.bytes());
-        let mut sources: Vec<_> = spec.sources.iter().map(connect).collect();
+        let mut sources = self.connect(spec);
         let (mut next, mut remaining) = (0, 0);
         while let Some(sector) = self
             .store
@@ -231,10 +253,7 @@ impl Job {
                 return Ok(());
             }
             let range = ByteRange::new(sector * SECTOR, SECTOR);
-            let candidates = sources.iter_mut().filter_map(|source| {
-                let read = source.as_mut().ok()?.read(range);
-                read.map_err(|error| *source = Err(error)).ok()?
-            });
+            let candidates = read_each(&mut sources, range).flatten();
             remaining += u64::from(!data.repair(range.offset, candidates)?);
             next = sector + 1;
         }

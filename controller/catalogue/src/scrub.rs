@@ -101,6 +101,8 @@ pub struct Scrub {
     pub last_copy: u32,
     /// Number of snapshot replicas that were repaired since the scrub started.
     pub repaired_snapshots: u32,
+    /// Number of snapshot replicas that it could not check completely.
+    pub unverified_snapshots: u32,
 }
 
 impl Scrub {
@@ -175,6 +177,7 @@ impl Scrub {
             accept: row.try_get("accept")?,
             last_copy: row.try_get("last_copy")?,
             repaired_snapshots: row.try_get("repaired_snapshots")?,
+            unverified_snapshots: row.try_get("unverified_snapshots")?,
         }))
     }
 }

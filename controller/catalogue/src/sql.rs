@@ -292,7 +292,7 @@ statements! {
         'pending', json(IIF(k.pending, 'true', 'false')), 'offsets', json(k.offsets)))) FROM snapshot_checks k \
         CROSS JOIN snapshot_copies c ON c.snapshot = k.snapshot AND c.replica = k.replica \
         CROSS JOIN snapshots n ON n.id = k.snapshot WHERE k.volume = v.id AND c.phase = 'ready') AS snapshot_checks, \
-        v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, \
+        v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
@@ -481,7 +481,7 @@ statements! {
         VALUES (?, 1, 'running', ?, ?, ?, ?, 0, 0, 0, 0, 0, 0, ?, 0, 0, ?, ?) \
         ON CONFLICT (volume) DO UPDATE SET run = run + 1, phase = 'running', scheduled = excluded.scheduled, \
         mend = excluded.mend, prefer = excluded.prefer, rate = excluded.rate, cursor = 0, reports = 0, found = 0, chosen = 0, mended = 0, \
-        accept = excluded.accept, last_copy = 0, repaired_snapshots = 0, \
+        accept = excluded.accept, last_copy = 0, repaired_snapshots = 0, unverified_snapshots = 0, \
         remaining = 0, unreadable = 0, inherited = excluded.inherited, begun = excluded.begun, ended = NULL";
     CHANGE_SCRUB = "UPDATE scrubs SET mend = ?, prefer = ?, rate = ?, accept = ?, scheduled = 0 WHERE volume = ?";
     /// Adds a scrub report. The parameters are the cursor, six extent counts (found, resolved without a
@@ -518,6 +518,7 @@ statements! {
     DELETE_SNAPSHOT_CHECK = "DELETE FROM snapshot_checks WHERE snapshot = ? AND replica = ?";
     TOUCH_CHECKING_NODES = "UPDATE nodes SET desired = ? WHERE name IN (SELECT c.node FROM snapshot_checks k \
         CROSS JOIN snapshot_copies c ON c.snapshot = k.snapshot AND c.replica = k.replica WHERE k.volume = ?)";
+    COUNT_UNVERIFIED_SNAPSHOT = "UPDATE scrubs SET unverified_snapshots = unverified_snapshots + 1 WHERE volume = ?";
     COUNT_SNAPSHOT_REPAIR = "UPDATE scrubs SET repaired_snapshots = repaired_snapshots + 1 WHERE volume = ?";
 
     /// `?1` is a name, or NULL for all schedules.

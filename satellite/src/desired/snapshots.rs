@@ -22,7 +22,7 @@ pub struct DesiredSnapshotReplica {
     pub checksums: bool,
     /// The scrub for which to read the snapshot replica.
     pub verify: Option<proto::SnapshotVerification>,
-    /// The sources from which to repair its damaged sectors.
+    /// The other snapshot replicas, for repairs and for confirming regions.
     pub repair: Option<RebuildSpec>,
 }
 

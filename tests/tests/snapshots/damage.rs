@@ -225,3 +225,42 @@ fn damage_that_a_reader_finds_in_a_snapshot_is_repaired_in_its_volume_too() -> a
         })
     })
 }
+
+#[test]
+fn scrub_confirms_a_snapshot_or_says_that_it_cannot() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        cluster.expect_damage()?;
+        let (volume, content) = (Volume::create(cluster, "db1", 128 * MIB, &NODES)?, noise(1, SIZE));
+        let mut handle = volume.attach_socket()?.open()?;
+        // The engine confirms these regions in order, for longer than it takes to create the snapshot.
+        for index in 0..16 {
+            handle.write(index * SIZE, &content)?;
+        }
+        cluster.kill(&NODES)?;
+        cluster.start_again(&NODES)?;
+        handle.write(0, &content)?;
+        volume.wait_in_sync()?;
+        create_snapshot(cluster, "db1", "s")?;
+        wait_for_snapshot_replicas(cluster, "db1", "s", &NODES)?;
+        let scrub = || storctl(cluster, "volume scrub db1 --wait --rate 1Gi");
+        ensure!(!scrub()?.contains("not fully verified"));
+
+        let files = snapshot_files(cluster)?;
+        flip(&files[0], 127 * MIB)?;
+        flip(&files[1], 126 * MIB)?;
+        ensure!(scrub()?.contains("2 snapshot replicas repaired"));
+        for file in files {
+            ensure!(fs::read(file)? == content.repeat(16));
+        }
+
+        storctl(cluster, "volume create db2 8Mi --checksums off")?;
+        create_snapshot(cluster, "db2", "s")?;
+        storctl(cluster, "volume set db2 --checksums on --wait")?;
+        let summary = storctl(cluster, "volume scrub db2 --wait")?;
+        ensure!(
+            summary.contains("2 snapshot replicas not fully verified"),
+            "{summary}"
+        );
+        Ok(())
+    })
+}

@@ -192,6 +192,7 @@ pub(super) fn summary(scrub: &Scrub, checksums: &ChecksumStatus) -> String {
         (checksums.snapshots_pending, "to verify"),
         (checksums.damaged_snapshots.len() as u64, "damaged"),
         (checksums.snapshots_repaired.into(), "repaired"),
+        (checksums.snapshots_unverified.into(), "not fully verified"),
     ];
     for (count, label) in snapshots.into_iter().filter(|(count, _)| *count > 0) {
         let plural = if count == 1 { "" } else { "s" };

@@ -60,13 +60,7 @@ impl Apply<'_> {
         else {
             return Ok(());
         };
-        let scrub = StartScrub {
-            volume: volume.name.clone(),
-            scheduled: true,
-            repair: true,
-            prefer: None,
-            rate,
-        };
+        let scrub = StartScrub::automatic(&volume.name, rate);
         self.start_scrub(&scrub, false).await?;
         let last_ended = volume
             .scrub_run()
@@ -115,6 +109,12 @@ impl Apply<'_> {
             snapshot.full_name(),
             copy.node
         );
+        if args.unverified && !args.state.pending && before.is_some_and(|check| check.state.pending) {
+            sqlx::query(sql::COUNT_UNVERIFIED_SNAPSHOT)
+                .bind(snapshot.volume.to_string())
+                .execute(&mut *self.conn)
+                .await?;
+        }
         if args.state.damaged > 0 && !copy.damaged {
             let message = format!("{subject} is damaged in {}.", format_sectors(args.state.damaged));
             self.event(Severity::Warning, "snapshot-damaged", &object, &message)

@@ -53,6 +53,9 @@ pub struct SnapshotChecked {
     pub rate: u64,
     /// The new state.
     pub state: CheckState,
+    /// The snapshot replica has data that no checksum covers.
+    #[serde(default)]
+    pub unverified: bool,
 }
 
 /// The arguments of [`Action::PoolErrorsObserved`].

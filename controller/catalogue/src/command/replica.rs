@@ -95,6 +95,19 @@ pub struct StartScrub {
     pub rate: u64,
 }
 
+impl StartScrub {
+    /// A repairing scrub that no user has asked for.
+    pub fn automatic(volume: &str, rate: u64) -> Self {
+        Self {
+            volume: volume.to_owned(),
+            scheduled: true,
+            repair: true,
+            prefer: None,
+            rate,
+        }
+    }
+}
+
 /// The arguments of [`Action::EndScrub`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EndScrub {

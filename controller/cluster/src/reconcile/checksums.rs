@@ -47,13 +47,7 @@ impl Recorder {
             actions.extend(conversion(volume, observed));
             actions.extend(lost_sectors(volume, observed));
             if self.has_new_dispute(volume, observed) || may_have_unlisted(volume, observed) {
-                actions.push(Action::StartScrub(StartScrub {
-                    volume: volume.name.clone(),
-                    scheduled: true,
-                    repair: true,
-                    prefer: None,
-                    rate,
-                }));
+                actions.push(Action::StartScrub(StartScrub::automatic(&volume.name, rate)));
             }
         }
         actions.extend(
@@ -150,6 +144,7 @@ fn snapshot_results(volume: &Volume, observed: &Observations) -> impl Iterator<I
             expect: Some(check.run),
             rate: check.rate,
             state,
+            unverified: !report.has_checksums || report.unconfirmed,
         }))
     })
 }
@@ -182,6 +177,7 @@ async fn new_snapshot_damage(
                     expect: None,
                     rate,
                     state: checksums::snapshot_state(None, report),
+                    unverified: false,
                 }));
             }
         }

@@ -129,13 +129,10 @@ pub(crate) fn decide(
             continue;
         }
         busy.extend(nodes(volume));
-        actions.push(Action::StartScrub(StartScrub {
-            volume: volume.name.clone(),
-            scheduled: true,
-            repair: true,
-            prefer: None,
-            rate: policy.scrub_rate,
-        }));
+        actions.push(Action::StartScrub(StartScrub::automatic(
+            &volume.name,
+            policy.scrub_rate,
+        )));
     }
     actions
 }

@@ -50,6 +50,7 @@ fn scrub(phase: ScrubPhase, started: &str) -> Scrub {
         accept: false,
         last_copy: 0,
         repaired_snapshots: 0,
+        unverified_snapshots: 0,
     }
 }
 

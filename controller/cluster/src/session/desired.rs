@@ -201,9 +201,7 @@ fn add_snapshots(
                 delete: copy.phase == SnapshotReplicaPhase::Deleting,
                 rebuild: (is_new && one.phase == SnapshotPhase::Ready)
                     .then(|| rebuild(one, *replica, addresses, issuer)),
-                repair: check
-                    .filter(|_| copy.damaged)
-                    .map(|_| rebuild(one, *replica, addresses, issuer)),
+                repair: check.map(|_| rebuild(one, *replica, addresses, issuer)),
                 verify: check.map(|check| proto::SnapshotVerification {
                     run: check.run,
                     rate: check.rate,

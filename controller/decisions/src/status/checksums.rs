@@ -39,6 +39,7 @@ pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus
     if let Some(scrub) = &volume.scrub {
         (status.repaired_from_last_copy, status.snapshots_repaired) =
             (scrub.last_copy, scrub.repaired_snapshots);
+        status.snapshots_unverified = scrub.unverified_snapshots;
     }
     status.snapshots_pending = volume
         .snapshot_checks

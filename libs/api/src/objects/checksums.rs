@@ -96,6 +96,8 @@ pub struct ChecksumStatus {
     pub snapshots_pending: u64,
     /// Number of snapshot replicas that were repaired since the latest scrub started.
     pub snapshots_repaired: u32,
+    /// Number of snapshot replicas in which the latest scrub met data that no checksum covers.
+    pub snapshots_unverified: u32,
     /// The snapshot replicas with unrepaired damage.
     pub damaged_snapshots: Vec<DamagedSnapshot>,
 }

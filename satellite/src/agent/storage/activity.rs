@@ -17,7 +17,6 @@ use super::{Key, Storage};
 use crate::desired::by_volume::snapshot_keys;
 use crate::desired::snapshots::DesiredSnapshotReplica;
 use crate::desired::{DesiredReplica, ReplicaAction};
-use crate::snapshot_checks;
 
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -160,7 +159,7 @@ impl Storage {
                     matches!(
                         pool.snapshot_replicas.get(key),
                         Some(Ok(SnapshotPresence::Present { .. }))
-                    ) && !snapshot_checks::has_work(&pool.store, *key, copy)
+                    ) && copy.repair.is_none()
                 })
         };
         let is_desired = |key: &Key| self.desired.replicas.contains_key(key);

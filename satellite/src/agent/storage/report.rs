@@ -163,6 +163,7 @@ impl Storage {
                         status.damaged_offsets = first.map(|sector| sector * SECTOR).collect();
                         status.repaired_sectors = findings.repaired;
                         status.verified_run = findings.verified_run;
+                        status.unconfirmed = findings.unconfirmed;
                     });
                 }
                 Some(status)

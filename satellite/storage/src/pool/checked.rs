@@ -23,6 +23,9 @@ pub(super) enum Table {
     Building(Box<TableWriter>),
 }
 
+/// Data of another snapshot replica, and whether its own table has verified it.
+pub type Candidate = (Vec<u8>, bool);
+
 #[derive(Debug, Error)]
 #[error("the sector at offset {0} is damaged: it does not match its checksum")]
 struct Damaged(u64);
@@ -39,7 +42,7 @@ pub(super) fn is_media_error(error: &io::Error) -> bool {
     )
 }
 
-fn checksum_of(sector: &[u8]) -> u32 {
+pub(super) fn checksum_of(sector: &[u8]) -> u32 {
     checksum::from_crc(crc32c(sector))
 }
 
@@ -116,19 +119,15 @@ impl ReplicaData {
     /// Durably replaces a damaged sector of a snapshot replica with the first of `candidates` that matches its
     /// entry. Returns whether the sector is intact now.
     ///
-    /// Each candidate says whether its own table has verified it. That decides if the entry here is only a mark.
-    pub fn repair(
-        &self,
-        offset: u64,
-        mut candidates: impl Iterator<Item = (Vec<u8>, bool)>,
-    ) -> io::Result<bool> {
+    /// If the entry here is only a mark, the candidate's own table decides.
+    pub fn repair(&self, offset: u64, mut candidates: impl Iterator<Item = Candidate>) -> io::Result<bool> {
         let (Some(table), mut old) = (self.sealed_table(), Buf::new(PAGE)) else {
             return Ok(false);
         };
         if self.read_and_check(&mut old, offset)?.is_some() {
             let has_entry = table.entry(offset).is_some();
             let is_marked = is_marked(table, offset, &old);
-            let fits = |(new, is_verified): &(Vec<u8>, bool)| {
+            let fits = |(new, is_verified): &Candidate| {
                 if is_marked {
                     *is_verified
                 } else {

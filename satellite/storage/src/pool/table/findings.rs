@@ -37,6 +37,8 @@ pub struct SnapshotFindings {
     pub repaired: u64,
     /// The last scrub run that has read all of it, or zero.
     pub verified_run: u64,
+    /// Whether that run has left data in unconfirmed regions.
+    pub unconfirmed: bool,
 }
 
 impl SnapshotFindings {

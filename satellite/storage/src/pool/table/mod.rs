@@ -4,6 +4,7 @@
 //! a *header*, whose body is the size of the data (u64) and a random id (16 bytes). The size is zero until all other
 //! pages are durable, and again before the data is replaced. Only a table with a size is *sealed*, and ever used.
 
+mod confirm;
 pub mod copy;
 pub mod findings;
 pub(super) mod place;

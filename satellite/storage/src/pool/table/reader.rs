@@ -32,7 +32,7 @@ pub(in crate::pool) struct TableReader {
     pub(in crate::pool) file: PageFile,
     pub(in crate::pool) maps: Arc<TableMaps>,
     /// The bytes that the table covers. A thin volume may be longer.
-    size: u64,
+    pub(super) size: u64,
     /// Pages by index; `None` for a damaged one.
     cached: Mutex<Vec<(u64, Option<Arc<Entries>>)>>,
     blank: Arc<Entries>,
@@ -166,7 +166,7 @@ impl TableReader {
         found
     }
 
-    /// Durably replaces the entries of an occupied page from `offset` on. A damaged page needs all of them.
+    /// Durably replaces the entries of a page from `offset` on. A damaged page needs all of them.
     pub(in crate::pool) fn replace_entries(&self, offset: u64, new: &[u32]) -> io::Result<()> {
         let (index, slot) = slot_of(offset);
         let is_whole = new.len() as u64 * SECTOR == self.span(offset).len;

@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use stor_replication::checksum::{Mode, PAGE_SPAN, decode_table_page, of_sectors};
+use stor_replication::checksum::{Mode, PAGE_SPAN, TableMaps, decode_table_page, of_sectors};
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::range::{BLOCK, ByteRange, SECTOR};
@@ -243,5 +243,39 @@ fn new_replica_has_the_table_of_its_data_or_is_converted() {
         staged.data.write(AT, &DATA).unwrap();
         staged.data.seal().unwrap();
         assert_eq!(create(number, None), expected);
+    }
+}
+
+#[test]
+fn region_is_confirmed_only_by_agreement_or_verified_content() {
+    // The other snapshot replica's byte at `AT` and whether it is verified; whether `AT` is then readable.
+    for (other, is_intact) in [
+        (None, None),
+        (Some((8, false)), None),
+        (Some((8, true)), Some(false)),
+        (Some((7, false)), Some(true)),
+    ] {
+        let (_dir, store) = pool_with(|_| ());
+        let place = Place::of_snapshot(&store, KEY);
+        let file = place.create(SIZE).unwrap();
+        file.write_pages(TableMaps::unknown(SIZE).pages()).unwrap();
+        place.seal(&file, SIZE).unwrap();
+
+        let mut data = store.open_snapshot(KEY).unwrap();
+        let region = data.next_unconfirmed(0).unwrap();
+        let mut others = |range: ByteRange| {
+            vec![other.map(|(byte, is_verified)| {
+                let sector = |index| [if index * SECTOR == AT.offset { byte } else { 0 }; PAGE];
+                (range.units(SECTOR).flat_map(sector).collect(), is_verified)
+            })]
+        };
+        assert_eq!(data.confirm(region, &mut others).unwrap(), is_intact.is_some());
+        data.store_confirmed().unwrap();
+
+        let data = store.open_snapshot(KEY).unwrap();
+        assert_eq!(data.next_unconfirmed(0).is_none(), is_intact.is_some());
+        assert_eq!(data.read(region).is_ok(), is_intact != Some(false));
+        overwrite(&store.snapshot_path(KEY), AT.offset, &[6]);
+        assert_eq!(data.read(region).is_err(), is_intact.is_some());
     }
 }
