@@ -9,25 +9,47 @@ use crate::volumes::{on, spec};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_at_its_ublk_limit_uses_nbd_unless_ublk_is_requested() {
+    check_choices(
+        "",
+        &[
+            ("a", false, None, "ublk"),
+            ("b", true, None, "nbd"),
+            ("c", true, Some("ublk"), "ublk"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ublk_with_a_limitation_is_used_only_if_requested_or_already_attached() {
+    check_choices(
+        "it cannot grow",
+        &[
+            ("a", false, None, "nbd"),
+            ("b", false, Some("ublk"), "ublk"),
+            ("b", false, None, "ublk"),
+        ],
+    )
+    .await;
+}
+
+/// Each case has a volume, whether ublk is exhausted, and the requested and the expected transport.
+async fn check_choices(ublk_limitation: &str, cases: &[(&str, bool, Option<&str>, &str)]) {
     let (_root, controllers) = cluster(1).await;
     let (client, peers) = (controllers[0].client(), vec![controllers[0].peer]);
     let _storage = storage(&controllers, 2).await;
     client.create_node(&node("k1", NodeKind::Diskless)).await.unwrap();
-    let transports = ["ublk", "nbd"].map(|name| TransportProbe {
+    let transports = [("ublk", ublk_limitation), ("nbd", "")].map(|(name, remedy)| TransportProbe {
         name: name.into(),
         available: true,
-        remedy: String::new(),
+        remedy: remedy.into(),
     });
     let hello = Hello {
         transports: transports.into(),
         ..hello("k1")
     };
     let k1 = Satellite::start_as(hello, peers.clone(), trust(&client, &peers, "k1").await);
-    for (volume, is_exhausted, requested, expected) in [
-        ("a", false, None, "ublk"),
-        ("b", true, None, "nbd"),
-        ("c", true, Some("ublk".to_owned()), "ublk"),
-    ] {
+    for &(volume, is_exhausted, requested, expected) in cases {
         k1.state.lock().unwrap().ublk_exhausted = is_exhausted;
         until("the leader has the report", async || {
             let observed = controllers[0].running.cluster().observed.snapshot();
@@ -37,7 +59,7 @@ async fn node_at_its_ublk_limit_uses_nbd_unless_ublk_is_requested() {
         .await;
         client.create_volume(&spec(volume)).await.unwrap();
         let request = AttachmentSpec {
-            transport: requested,
+            transport: requested.map(str::to_owned),
             ..on("k1")
         };
         client.attach(volume, &request).await.unwrap();

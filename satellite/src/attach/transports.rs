@@ -50,7 +50,7 @@ pub fn parse(names: &str) -> Result<Vec<String>, String> {
 /// possible.
 pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
     let is_disabled = |name: &str| allowed.is_some_and(|allowed| !allowed.iter().any(|one| one == name));
-    TransportKind::ALL
+    let mut probes: Vec<_> = TransportKind::ALL
         .into_iter()
         .map(|kind| {
             let name = kind.as_str();
@@ -74,7 +74,32 @@ pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
                 remedy: remedy.unwrap_or_else(caveat),
             }
         })
-        .collect()
+        .collect();
+    let works =
+        |probe: &proto::TransportProbe, kind: TransportKind| probe.available && probe.name == kind.as_str();
+    let has_nbd = probes.iter().any(|probe| works(probe, TransportKind::Nbd));
+    if let Some(probe) = probes.iter_mut().find(|probe| works(probe, TransportKind::Ublk)) {
+        let can_grow = ublk::Control::open().is_ok_and(|control| control.can_resize());
+        ublk_limitation(stor_device::kernel_version::release(), can_grow, has_nbd)
+            .clone_into(&mut probe.remedy);
+    }
+    probes
+}
+
+/// Returns the reason why ublk should not be the default, or an empty string. The leader avoids ublk on a node
+/// that reports one.
+fn ublk_limitation(kernel: (u32, u32, u32), can_grow: bool, has_nbd: bool) -> &'static str {
+    // These have Linux commit 529d4d632788 without 011af85ccd87. Of 6.17, only distributions' builds are known
+    // to, but their version numbers do not tell.
+    if matches!(kernel, (6, 17, _) | (6, 18, 4 | 5)) {
+        "creating a ublk device can crash this kernel, so nbd and fuse are preferred: use ublk with Linux 6.18.6 \
+         or later"
+    } else if !can_grow && has_nbd {
+        // Online growth is not worth the cost of fuse.
+        "this kernel cannot grow a ublk device, so nbd is preferred: use ublk with Linux 6.16, or 6.18.6 or later"
+    } else {
+        ""
+    }
 }
 
 /// Joins the remedies into one line. Returns `None` if nothing is missing.
@@ -186,7 +211,19 @@ mod tests {
     }
 
     #[test]
-    fn only_fuse_on_old_kernels_has_a_limitation() {
+    fn ublk_is_avoided_where_it_crashes_or_only_nbd_can_grow() {
+        for kernel in [(6, 17, 0), (6, 17, 13), (6, 18, 4), (6, 18, 5)] {
+            assert!(ublk_limitation(kernel, true, false).contains("crash"));
+        }
+        for kernel in [(6, 16, 0), (6, 18, 3), (6, 18, 6), (7, 0, 0)] {
+            assert_eq!(ublk_limitation(kernel, true, true), "");
+        }
+        assert!(ublk_limitation((6, 12, 0), false, true).contains("grow"));
+        assert_eq!(ublk_limitation((6, 12, 0), false, false), "");
+    }
+
+    #[test]
+    fn fuse_has_a_limitation_on_old_kernels() {
         assert!(limitation(TransportKind::Fuse, (6, 8)).contains("nbd"));
         assert_eq!(limitation(TransportKind::Fuse, (6, 9)), "");
         assert_eq!(limitation(TransportKind::Nbd, (5, 14)), "");

@@ -135,7 +135,12 @@ fn attach_with_default_transport(
     cluster: &Cluster,
     volume: Volume<'_>,
 ) -> anyhow::Result<String> {
-    let is_default = Path::new("/dev/ublk-control").exists() == (driver == Driver::Ublk);
+    let node = cluster.run(cluster.client().node(CLIENT))?;
+    let prefers_ublk = node
+        .transports
+        .iter()
+        .any(|one| one.name == "ublk" && one.remedy.is_empty());
+    let is_default = prefers_ublk == (driver == Driver::Ublk);
     let spec = AttachmentSpec {
         transport: (!is_default).then(|| driver.transport().to_owned()),
         ..volume::attachment_spec(CLIENT, "", false)

@@ -31,7 +31,11 @@ pub(super) fn choose(node: &Node, requested: Option<String>, ublk_exhausted: boo
             )),
         };
     }
-    let fallback = ublk_fallback(probes).filter(|_| ublk_exhausted);
+    // The remedy of an available transport is a limitation of the node's kernel.
+    let ublk_is_limited = probes
+        .iter()
+        .any(|probe| probe.name == TransportKind::Ublk.as_str() && !probe.remedy.is_empty());
+    let fallback = ublk_fallback(probes).filter(|_| ublk_exhausted || ublk_is_limited);
     if let Some(best) = fallback.or_else(|| available(probes).next()) {
         return Ok(best.to_string());
     }
