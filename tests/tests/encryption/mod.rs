@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod adoption;
+pub(crate) mod devices;
 mod keys;
 mod secrecy;
 

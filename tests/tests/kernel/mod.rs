@@ -7,6 +7,7 @@ mod device_io;
 mod filesystems;
 mod growth;
 mod linstor;
+mod linstor_devices;
 mod machine;
 mod nbd;
 mod pods;

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
+use stor_api::objects::AttachmentSpec;
 use stor_device::ublk::Control;
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::CLIENT;
@@ -85,4 +86,35 @@ fn engine_failure_zeroing_and_read_only_attach_are_handled() -> anyhow::Result<(
             device_io::check_failure_zeroing_and_read_only(Driver::Ublk, cluster)
         },
     )
+}
+
+#[test]
+fn encrypted_device_with_small_sectors_survives_an_engine_crash() -> anyhow::Result<()> {
+    let test = "ublk::encrypted_device_with_small_sectors_survives_an_engine_crash";
+    Driver::Ublk.with(test, |cluster| {
+        crate::encryption::devices::check_device(cluster, "ublk")
+    })
+}
+
+#[test]
+fn default_device_grows_while_attached() -> anyhow::Result<()> {
+    Driver::Ublk.with("ublk::default_device_grows_while_attached", |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let spec = AttachmentSpec {
+            transport: None,
+            ..volume::attachment_spec(CLIENT, "", false)
+        };
+        cluster.run(cluster.client().attach(volume.name, &spec))?;
+        let attached = volume.wait_attached(CLIENT)?;
+        ensure!(
+            attached.transport == "nbd" || Control::open()?.can_resize(),
+            "{attached:?}"
+        );
+        let size = 2 * volume::SIZE;
+        crate::backups::storctl(cluster, &format!("volume resize db1 {size}"))?;
+        wait::until(wait::LONG, "the device grows", || {
+            Ok(filesystems::size_of(&attached.device)? == size)
+        })?;
+        volume.detach(CLIENT)
+    })
 }
