@@ -170,7 +170,7 @@ async fn run(
     let result = host::run(command, &format!("stor-controller {verb}"), remaining).await;
     result.map(drop).map_err(|failure| {
         let cause = match failure.exit {
-            Exit::TimedOut if verb == "join" => "check that TCP port 3369 is open in both directions",
+            Exit::TimedOut if verb == "join" => "check that TCP port 3369 is open in both directions; `storctl node check --local` tests firewalld",
             _ => "remove the cause",
         };
         failure.help(format!(

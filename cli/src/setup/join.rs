@@ -129,7 +129,8 @@ async fn contact(host: &Host, context: &Context, args: &JoinArgs) -> Result<Vec<
         Err(error @ Error::Unreachable { .. }) => {
             let failure = Failure::from(error);
             return Err(failure.help(format!(
-                "check the URL, and that its TCP port is open to this machine; if that controller is gone or \
+                "check the URL, and that its TCP port is open to this machine (`storctl node check --local` on \
+                 the controller tests firewalld); if that controller is gone or \
                  the token is from another cluster, {NEW_LINE_HELP}"
             )));
         }

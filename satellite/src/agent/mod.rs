@@ -359,6 +359,10 @@ impl ControlPlaneClient {
             self.peers,
             self.options.transports.clone(),
             hello.transports.clone(),
+            self.options
+                .data_listen
+                .map(|address| address.port())
+                .filter(|port| *port != 0),
         );
         let session = Session::new(hello, dialer, &trust, channels)
             .pinned(pin)

@@ -105,6 +105,21 @@ fn diagnose(
             format!("the data port of {node} at {address} is closed"),
             format!("check --data-listen and --data-address of {node}, and allow {address} in the firewall"),
         ),
+        // firewalld rejects with this error. A satellite in a container cannot query its own host's.
+        Err(PathError::Connect(error))
+            if matches!(
+                error.kind(),
+                io::ErrorKind::HostUnreachable | io::ErrorKind::PermissionDenied
+            ) =>
+        {
+            (
+                format!("cannot connect to {node} at {address}: {error}"),
+                format!(
+                    "check the route to {address}; if {node} has firewalld, run `{}` there",
+                    super::host_policy::open_command(address.rsplit(':').next().unwrap_or_default())
+                ),
+            )
+        }
         Err(PathError::Connect(error)) => (
             format!("cannot connect to {node} at {address}: {error}"),
             format!("check the route to {address}, and allow that port in the firewall"),

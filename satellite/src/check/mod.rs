@@ -4,6 +4,7 @@
 //! own thread, because a program or a name lookup may hang, and the session must not wait for them.
 
 mod data_path;
+mod host_policy;
 pub mod prerequisites;
 
 use std::sync::Arc;
@@ -31,16 +32,24 @@ pub struct Checker {
     allowed: Option<Vec<String>>,
     /// The transports as the satellite found them at its start. Attaches use this result.
     at_start: Vec<proto::TransportProbe>,
+    /// The port of the replica server, on a storage node.
+    data_port: Option<u16>,
     permits: Arc<Semaphore>,
 }
 
 impl Checker {
     /// Creates a checker that connects to other nodes with the credentials of `peers`.
-    pub fn new(peers: Peers, allowed: Option<Vec<String>>, at_start: Vec<proto::TransportProbe>) -> Self {
+    pub fn new(
+        peers: Peers,
+        allowed: Option<Vec<String>>,
+        at_start: Vec<proto::TransportProbe>,
+        data_port: Option<u16>,
+    ) -> Self {
         Self {
             peers,
             allowed,
             at_start,
+            data_port,
             permits: Arc::new(Semaphore::new(MAX_CHECKS)),
         }
     }
@@ -89,6 +98,15 @@ impl Checker {
         let message = "the tests of the transports and of LVM did not finish";
         let unfinished = NodeFinding::new("satellite", "", CheckResult::Failed, message, remedy);
         let mut tests = vec![(local, unfinished)];
+        if let Some(port) = self.data_port {
+            let test = on_thread(&permit, move || {
+                host_policy::firewalld(&port.to_string()).into_iter().collect()
+            });
+            tests.push((
+                test,
+                host_policy::firewalld_unknown("firewall-cmd did not finish"),
+            ));
+        }
         for target in request.targets.into_iter().take(stor_proto::MAX_CHECK_TARGETS) {
             let (peers, unfinished) = (self.peers.clone(), data_path::unfinished(&target));
             let test = on_thread(&permit, move || vec![data_path::check(&peers, &target)]);

@@ -11,8 +11,11 @@ use stor_name::TransportKind;
 use stor_proto::satellite::TransportProbe;
 use stor_satellite_storage::pool::subprocess::{self, CommandError};
 
+use super::host_policy;
 use crate::attach::transports;
 
+/// The default ports of a machine that is a controller and a storage node.
+const DEFAULT_PORTS: &str = "3369-3371";
 /// Timeout for a program that only prints its version, which takes milliseconds.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,7 +75,9 @@ pub fn check_machine() -> Vec<NodeFinding> {
         pools: true,
         thin_pools: false,
     };
-    check(needs, None, &[])
+    let mut findings = check(needs, None, &[]);
+    findings.extend(host_policy::firewalld(DEFAULT_PORTS));
+    findings
 }
 
 /// Tests a node. `allowed` is its `--transports` list, and `at_start` the transports that its satellite has
@@ -96,6 +101,7 @@ pub(super) fn check(
             program_finding(needs, program, result.err())
         }));
     }
+    findings.extend(host_policy::selinux());
     findings
 }
 

@@ -1,5 +1,8 @@
 //! `storctl node check` on simulated machines with broken links, wrong clocks and stopped satellites.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{CheckResult, NodeCheck, NodeFinding, NodeState, Page};
 use stor_tests::cluster::{self, CLIENT, Cluster, machine_of};
@@ -133,5 +136,38 @@ fn machine_without_a_cluster_is_checked_locally() -> anyhow::Result<()> {
     let output = storctl(&[])?;
     let suggests_local = String::from_utf8_lossy(&output.stderr).contains("node check --local");
     ensure!(output.status.code() == Some(6) && suggests_local, "{output:?}");
+    Ok(())
+}
+
+#[test]
+fn firewalld_without_the_ports_is_named_with_its_remedy() -> anyhow::Result<()> {
+    let bin = tempfile::tempdir()?;
+    let program = bin.path().join("firewall-cmd");
+    let script = r#"#!/bin/sh
+        case "$STATE $*" in
+          stopped*) exit 252 ;;
+          *--get-active-zones) printf 'public (default)\n  interfaces: eth0\nstorage\n  sources: fd00::/64\n' ;;
+          denied*) exit 253 ;;
+          'default --query-port=3369-3371/tcp' | 'zone --zone storage --query-port=3369-3371/tcp') ;;
+          *) exit 1 ;;
+        esac"#;
+    fs::write(&program, script)?;
+    fs::set_permissions(program, fs::Permissions::from_mode(0o755))?;
+    let remedy = |state: &str| {
+        let mut command = std::process::Command::new(cluster::built("storctl")?);
+        command.args(["node", "check", "--local", "-o", "json"]);
+        let output = command.env("PATH", bin.path()).env("STATE", state).output()?;
+        let page: Page<NodeCheck> = serde_json::from_slice(&output.stdout)?;
+        let mut findings = page.items.into_iter().flat_map(|node| node.findings);
+        anyhow::Ok(
+            findings
+                .find(|one| one.check == "firewalld")
+                .map(|one| one.remedy),
+        )
+    };
+    ensure!(remedy("closed")?.is_some_and(|text| text.contains("--add-port=3369-3371/tcp")));
+    ensure!(remedy("denied")?.is_some_and(|text| text.contains("as root")));
+    ensure!(remedy("default")?.as_deref() == Some("") && remedy("zone")?.as_deref() == Some(""));
+    ensure!(remedy("stopped")?.is_none());
     Ok(())
 }
