@@ -45,15 +45,19 @@ jobs:
       - name: Build the packages
         run: |
           sudo apt-get update
-          sudo apt-get install -y mmdebstrap debian-archive-keyring
-          BINARIES=target/release deploy/package/check
+          sudo apt-get install -y mmdebstrap debian-archive-keyring rpm
+          sudo env BINARIES=target/release deploy/package/check rpm
           sudo env BINARIES=target/release SUITE=bookworm MAINTAINER="$MAINTAINER" \
-            deploy/package/build deb tarball image
+            deploy/package/build deb rpm tarball image
       - name: Install the Debian package and run a cluster
         run: |
           sudo apt-get install -y ./dist/stor_*.deb
           cd "$RUNNER_TEMP"
           storctl quickstart --once
+      - name: Install the RPM on the oldest supported system
+        run: |
+          docker run --rm --volume "$PWD/dist:/dist:ro" almalinux:9 \
+            sh -c 'dnf install -y /dist/*.rpm && id stor && stor-satellite --version && dnf remove -y stor'
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}
