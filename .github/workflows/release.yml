@@ -1,5 +1,5 @@
-# Builds the packages for amd64 and arm64 when a tag vVERSION is pushed, pushes the image and the chart to a
-# registry, and drafts a GitHub release. docs/install/packages.md lists the repository variables.
+# Builds the packages for amd64 and arm64 when a tag vVERSION is pushed, and drafts a GitHub release.
+# docs/install/packages.md lists the repository variables.
 name: Release
 
 on:
@@ -64,13 +64,12 @@ jobs:
           path: dist/stor*
           if-no-files-found: error
 
-  publish:
+  draft:
     needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
       contents: write
-      packages: write
     steps:
       - uses: actions/checkout@v4
         with:
@@ -81,25 +80,6 @@ jobs:
           merge-multiple: true
       - name: Package the chart and write the checksums
         run: deploy/package/build chart
-      - name: Log in to the registry
-        env:
-          REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
-          # The workflow's own token goes only to GitHub's registry.
-          REGISTRY_PASSWORD: ${{ startsWith(vars.REGISTRY, 'ghcr.io/') && github.token || secrets.REGISTRY_PASSWORD }}
-        run: |
-          docker login "${REGISTRY%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_PASSWORD"
-          helm registry login "${REGISTRY%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_PASSWORD"
-      - name: Push the image and the chart
-        run: |
-          version=${GITHUB_REF_NAME#v}
-          image=$REGISTRY/stor:$version
-          for architecture in amd64 arm64; do
-            docker load --input "dist/stor-image-$version-$architecture.tar.gz"
-            docker tag "stor:$version" "$image-$architecture"
-            docker push "$image-$architecture"
-          done
-          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
-          helm push "dist/stor-$version.tgz" "oci://$REGISTRY/charts"
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
