@@ -94,7 +94,7 @@ impl Program {
     }
 
     /// Returns a command without arguments that runs the binary in the engines' cgroup.
-    pub(super) fn command(&self) -> io::Result<Command> {
+    pub(crate) fn command(&self) -> io::Result<Command> {
         let mut command = Command::new(&self.path);
         command
             .arg0("stor-satellite")
