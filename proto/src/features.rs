@@ -48,6 +48,9 @@ impl Features {
     /// The satellite acts on `Replica.checksums`, `Scrub.accept`, `SnapshotReplica.verify` and `SnapshotReplica.repair`.
     pub const CHECKSUMS: Self = Self(1 << 19);
 
+    /// The satellite acts on `Engine.freeze`.
+    pub const FREEZE: Self = Self(1 << 24);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -61,6 +64,7 @@ impl Features {
             | Self::REJOIN.0
             | Self::REPLICA_PROBE.0
             | Self::CHECKSUMS.0
+            | Self::FREEZE.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );

@@ -58,6 +58,9 @@ pub(crate) struct CreateArgs {
     /// latest backup is kept
     #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
     remote: Option<String>,
+    /// Freeze the mounted file system of each volume for its snapshot
+    #[arg(long, conflicts_with = "catalogue")]
+    freeze: bool,
     /// Keep the newest N snapshots of each volume
     #[arg(long, group = "retention", value_name = "N")]
     keep: Option<u16>,
@@ -104,6 +107,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.selector = parse::properties(args.selector)?;
     spec.catalogue = args.catalogue;
     spec.remote = args.remote;
+    spec.freeze = args.freeze;
     spec.keep = args.keep.unwrap_or(0);
     spec.keep_daily = args.keep_daily.unwrap_or(0);
     spec.keep_weekly = args.keep_weekly.unwrap_or(0);
@@ -205,6 +209,7 @@ fn describe(schedule: &Schedule, width: Option<usize>) -> String {
         .field("Cron", format!("{} (UTC)", schedule.cron))
         .field("Target", schedule.target.to_string())
         .optional("Remote", schedule.remote.as_deref().unwrap_or_default())
+        .optional("Freeze", if schedule.freeze { "yes" } else { "" })
         .field("Keep", schedule.describe_retention())
         .field("State", state(schedule))
         .optional("Missed", schedule.missed.as_deref().unwrap_or_default())

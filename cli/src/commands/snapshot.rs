@@ -4,9 +4,10 @@ use clap::Subcommand;
 use stor_api::client::{Error, Filter, Wish};
 use stor_api::name::{self, Kind};
 use stor_api::objects::{
-    Pool, Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotSpec, SnapshotState, SnapshotsSpec, Volume,
+    Pool, Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec,
+    SnapshotState, SnapshotsRequest, Volume,
 };
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::commands::volume;
@@ -40,6 +41,9 @@ pub(crate) enum SnapshotVerb {
         /// Snapshots to create, named after the time unless @NAME is given; either all or none are created
         #[arg(required = true, value_name = "VOLUME[@NAME]", add = completion::volumes(), value_parser = new_snapshot)]
         snapshots: Vec<Name>,
+        /// Freeze each mounted file system, so that the snapshot also has the data that was not synced
+        #[arg(long)]
+        freeze: bool,
         #[command(flatten)]
         if_exists: IfExists,
     },
@@ -112,7 +116,11 @@ pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
 pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
-        SnapshotVerb::Create { snapshots, if_exists } => create(context, &snapshots, if_exists).await,
+        SnapshotVerb::Create {
+            snapshots,
+            freeze,
+            if_exists,
+        } => create(context, &snapshots, freeze, if_exists).await,
         SnapshotVerb::Restore {
             snapshot,
             name,
@@ -125,7 +133,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
                 None => "no snapshots found; create one with `storctl snapshot create VOLUME`".to_owned(),
             };
             let snapshots = client
-                .snapshots(&Filter {
+                .snapshots_with_details(&Filter {
                     node: None,
                     volume,
                     tenant: None,
@@ -134,7 +142,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             context.out.list(snapshots, &empty_message, table)
         }
         SnapshotVerb::Describe { snapshot } => {
-            let found = client.snapshot(&snapshot.volume, &snapshot.name).await?;
+            let found = client.snapshot_details(&snapshot.volume, &snapshot.name).await?;
             context.out.object(&found, describe)
         }
         SnapshotVerb::Delete { snapshots } => context.for_each(&snapshots, delete).await,
@@ -146,7 +154,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
     }
 }
 
-async fn create(context: &Context, names: &[Name], if_exists: IfExists) -> Result<(), Failure> {
+async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfExists) -> Result<(), Failure> {
     let mut existing = Vec::new();
     for name in names {
         // The name of a failed or deleted snapshot is free.
@@ -156,26 +164,22 @@ async fn create(context: &Context, names: &[Name], if_exists: IfExists) -> Resul
             existing.push(if_exists.check(&format!("snapshot {name}"), Some(&old.created))?);
         }
     }
-    let spec = SnapshotsSpec {
-        snapshots: names
-            .iter()
-            .map(|name| SnapshotSpec {
-                volume: name.volume.clone(),
-                name: name.name.clone(),
-            })
-            .collect(),
-    };
-    if context.handle_dry_run(&Wish::CreateSnapshots(&spec)).await? {
-        return Ok(());
+    let specs = names.iter().map(|name| SnapshotSpec {
+        volume: name.volume.clone(),
+        name: name.name.clone(),
+    });
+    let call = calls::request_snapshots(&SnapshotsRequest::new(specs.collect(), freeze));
+    if context.dry_run {
+        return context.out.plan(&context.client.send(call.dry_run()).await?);
     }
     let volumes: Vec<&str> = names.iter().map(|name| name.volume.as_str()).collect();
     if existing.is_empty() {
         warn_of_copying(context, &volumes).await?;
     }
-    let page = context.client.create_snapshots(&spec).await?;
+    let page = context.client.send(call).await?;
     if context.no_wait {
         return context.out.created(existing, &page, |page| {
-            let line = |snapshot: &Snapshot| {
+            let line = |snapshot: &SnapshotDetails| {
                 format!(
                     "snapshot {}@{} is being created\n",
                     snapshot.volume, snapshot.name
@@ -193,13 +197,16 @@ async fn create(context: &Context, names: &[Name], if_exists: IfExists) -> Resul
         next: None,
     };
     context.out.created(existing, &page, |page| {
-        let line = |snapshot: &Snapshot| {
+        let line = |snapshot: &SnapshotDetails| {
             let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
             format!(
-                "snapshot {}@{} created on {}\n",
+                "snapshot {}@{} created on {}{}\n",
                 snapshot.volume,
                 snapshot.name,
-                nodes.join(", ")
+                nodes.join(", "),
+                snapshot
+                    .freeze
+                    .map_or_else(String::new, |freeze| format!(" ({})", freeze.describe()))
             )
         };
         page.items.iter().map(line).collect()
@@ -263,9 +270,9 @@ pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Resu
 }
 
 /// Waits until a snapshot is ready.
-async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
+async fn wait_until_ready(context: &Context, name: &Name) -> Result<SnapshotDetails, Failure> {
     wait::until(context, &format!("creation of snapshot {name}"), || async {
-        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
+        let snapshot = context.client.snapshot_details(&name.volume, &name.name).await?;
         match snapshot.state {
             SnapshotState::Creating => {
                 let (status, percent) = creation_progress(&snapshot);
@@ -273,7 +280,8 @@ async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Fa
             }
             SnapshotState::Ready => Ok(PollResult::Done(snapshot)),
             SnapshotState::Failed => {
-                Err(Failure::failed(format!("cannot create snapshot {name}")).detail(snapshot.reason))
+                Err(Failure::failed(format!("cannot create snapshot {name}"))
+                    .detail(snapshot.snapshot.reason))
             }
             SnapshotState::Deleting => Err(Failure::failed(format!("snapshot {name} is being deleted"))),
         }
@@ -418,7 +426,7 @@ fn sum(snapshot: &Snapshot, size_of_copy: impl Fn(&SnapshotCopy) -> Option<u64>)
     size::format(reported.iter().sum())
 }
 
-fn table(snapshots: &[Snapshot]) -> Table {
+fn table(snapshots: &[SnapshotDetails]) -> Table {
     let mut table = Table::new(&[
         Column::left("VOLUME"),
         Column::left("NAME"),
@@ -450,7 +458,7 @@ fn table(snapshots: &[Snapshot]) -> Table {
     table
 }
 
-fn describe(snapshot: &Snapshot) -> String {
+fn describe(snapshot: &SnapshotDetails) -> String {
     let mut fields = Fields::default();
     fields
         .field("Snapshot", format!("{}@{}", snapshot.volume, snapshot.name))
@@ -458,6 +466,7 @@ fn describe(snapshot: &Snapshot) -> String {
         .field("Size", size::format(snapshot.size_bytes))
         .field("State", state(snapshot))
         .optional("Reason", &snapshot.reason)
+        .optional("Freeze", snapshot.freeze.map_or("", SnapshotFreeze::describe))
         .field("Created", short_time(&snapshot.created))
         .field("Group", snapshot.group.as_str());
     let mut table = Table::new(&[
@@ -549,6 +558,7 @@ mod tests {
             creation_progress(&copied),
             ("being copied; writes continue", Some(40.0))
         );
+        let [ready, failed, copied] = [ready, failed, copied].map(|one| SnapshotDetails::new(one, None));
         let text = format!(
             "{}\n{}\n{}",
             table(&[ready.clone(), failed, copied.clone()]).render(None),

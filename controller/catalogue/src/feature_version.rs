@@ -12,7 +12,7 @@ use crate::command::{
 };
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = CHECKSUMS;
+pub const NEWEST: u32 = FREEZE;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -72,6 +72,9 @@ pub const DATA_GUARDS: u32 = 12;
 /// A volume can have checksums, and damage is recorded. A volume inherits the mismatches of its source snapshot.
 pub const CHECKSUMS: u32 = 13;
 
+/// A file system can be frozen for a snapshot.
+pub const FREEZE: u32 = 14;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -91,9 +94,11 @@ impl Action {
             Self::RestoreSnapshot(restore) => {
                 when(restore.transfer, FAULT_RECOVERY).max(of_format(&restore.new.format))
             }
-            Self::CreateSchedule(CreateSchedule { spec, .. }) => {
-                SCHEDULES.max(when(spec.remote.is_some(), BACKUPS))
-            }
+            Self::CreateSchedule(CreateSchedule { spec, .. }) => SCHEDULES
+                .max(when(spec.remote.is_some(), BACKUPS))
+                .max(when(spec.freeze, FREEZE)),
+            Self::CreateSnapshots(request) => when(request.freeze, FREEZE),
+            Self::AdvanceFreeze(_) => FREEZE,
             Self::CreateRemote(spec) | Self::ChangeRemote(ChangeRemote { spec, .. }) => {
                 BACKUPS.max(when(spec.settings.repository_id.is_some(), BACKUP_CHECKS))
             }
@@ -165,7 +170,6 @@ impl Action {
             | Self::DeleteClass(_)
             | Self::DeleteVolume(_)
             | Self::DeferVolumeDeletion(_)
-            | Self::CreateSnapshots(_)
             | Self::CommitSnapshots { .. }
             | Self::FailSnapshots(_)
             | Self::DeleteSnapshot(_)

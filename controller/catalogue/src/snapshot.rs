@@ -26,7 +26,7 @@ use stor_replication::snapshot_rebuild::all_replicas_have_snapshot;
 use stor_replication::volume_row::SyncState;
 use uuid::Uuid;
 
-use super::command::CloneSpec;
+use super::command::{CloneSpec, FreezePhase};
 use super::row::{ReplicaPhase, Volume, VolumePhase};
 use super::sql;
 use crate::query::Loading;
@@ -120,6 +120,8 @@ pub struct Snapshot {
     pub group_size: u64,
     /// The group is committed: every engine of the group has paused writes.
     pub committed: bool,
+    /// The progress of the file system freeze, if one was requested.
+    pub freeze: Option<FreezePhase>,
     /// Index of the log entry that requested the snapshot.
     pub queued: u64,
     /// Time of the request.
@@ -222,6 +224,17 @@ impl Snapshot {
             )
     }
 
+    /// Whether the snapshot has yet to be taken, or its freeze has yet to be confirmed.
+    pub fn is_being_taken(&self) -> bool {
+        self.phase == SnapshotPhase::Creating
+            || self.phase == SnapshotPhase::Taken && self.freeze == Some(FreezePhase::Held)
+    }
+
+    /// Whether the snapshot must not be taken yet, because the file systems of its group are not frozen.
+    pub fn awaits_freeze(&self) -> bool {
+        self.freeze == Some(FreezePhase::Requested)
+    }
+
     /// Whether the engine must pause writes and wait for the group to be committed.
     pub fn awaits_commit(&self) -> bool {
         self.group_size > 1 && !self.committed
@@ -277,6 +290,13 @@ fn clone(row: &SqliteRow) -> Result<Option<CloneSpec>> {
     text.map(parsed).transpose()
 }
 
+fn freeze(row: &SqliteRow) -> Result<Option<FreezePhase>> {
+    let text: Option<&str> = row.try_get("freeze")?;
+    let known = |text: &str| FreezePhase::ALL.into_iter().find(|phase| phase.word() == text);
+    text.map(|text| known(text).ok_or_else(|| malformed("freeze", text)))
+        .transpose()
+}
+
 fn malformed(column: &str, text: &str) -> Error {
     Error::ColumnDecode {
         index: column.into(),
@@ -303,6 +323,7 @@ impl FromRow<'_, SqliteRow> for Snapshot {
             created: row.try_get("created")?,
             revision: row.try_get("revision")?,
             clone: clone(row)?,
+            freeze: freeze(row)?,
             mismatches: row.try_get("mismatches")?,
             clone_created: row.try_get("clone_made")?,
             tenant: row.try_get("tenant")?,

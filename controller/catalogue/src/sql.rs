@@ -412,7 +412,7 @@ statements! {
     SNAPSHOT_IDS_IN_GROUP = "SELECT id FROM snapshots WHERE batch = ?";
     /// `?` is a JSON list of ids.
     SNAPSHOTS = "SELECT s.id, s.volume, s.volume_name, s.name, s.size, s.phase, s.reason, s.batch, s.go, s.queued, \
-        s.created, s.revision, s.clone, s.clone_made, s.mismatches, s.tenant, (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
+        s.freeze, s.created, s.revision, s.clone, s.clone_made, s.mismatches, s.tenant, (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
         FROM snapshots s WHERE s.id IN (SELECT value FROM json_each(?)) ORDER BY s.queued, s.id";
     /// `?` is a JSON list of ids.
     SNAPSHOT_REPLICAS = "SELECT snapshot, replica, node, pool, phase, EXISTS (SELECT 1 FROM snapshot_checks k \
@@ -429,6 +429,7 @@ statements! {
         AND snapshot IN (SELECT id FROM snapshots WHERE phase IN ('creating', 'taken'))";
     FAIL_SNAPSHOTS = "UPDATE snapshots SET phase = 'failed', reason = ?, revision = ? \
         WHERE phase IN ('creating', 'taken')";
+    SET_SNAPSHOT_FREEZE = "UPDATE snapshots SET freeze = ?, revision = ? WHERE id = ?";
     COMMIT_SNAPSHOTS = "UPDATE snapshots SET go = 1, revision = ? WHERE batch = ?";
     UPDATE_SNAPSHOT_REPLICA = "UPDATE snapshot_copies SET phase = ? WHERE snapshot = ? AND replica = ?";
     DELETE_SNAPSHOT_REPLICA = "DELETE FROM snapshot_copies WHERE snapshot = ? AND replica = ?";

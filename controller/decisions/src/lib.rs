@@ -7,6 +7,7 @@
 
 pub mod checksums;
 pub mod drbd_device;
+pub mod freeze;
 pub mod observed;
 pub mod placement;
 pub mod policy;

@@ -151,6 +151,7 @@ async fn pool_is_not_replaced_until_its_snapshot_is_confirmed_elsewhere() {
         .propose(Action::CreateSnapshots(CreateSnapshots {
             group: id.0,
             snapshots,
+            freeze: false,
         }))
         .await;
     fixture.complete(id).await;

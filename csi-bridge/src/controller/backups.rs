@@ -5,9 +5,10 @@
 //! volume is deleted. The driver recognizes its own backups and snapshots by their names, and deletes no
 //! others.
 
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{
-    Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, Snapshot, SnapshotState,
+    Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, Snapshot, SnapshotSpec, SnapshotState,
 };
 use stor_proto::csi;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use tonic::Status;
 use super::backup_id::BackupId;
 use super::backup_jobs::{progress, subject};
 use super::snapshots::{creation_time, to_csi_snapshot};
-use super::{Controller, names};
+use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
 use crate::status_codes::{ignore_not_found, status};
 use crate::wait::Poller;
@@ -51,7 +52,7 @@ impl Controller {
                 if let Some(ready) = self.finish_backup(id).await? {
                     return Ok(ready);
                 }
-                self.start_upload(id, &request.name).await?
+                self.start_upload(id, request, until).await?
             }
         };
         self.wait_for_local_snapshot(id, job, until).await
@@ -63,12 +64,17 @@ impl Controller {
     }
 
     /// Starts the job. After a failed job, the new one uploads the same snapshot.
-    async fn start_upload(&self, id: BackupId<'_>, requested: &str) -> Result<BackupJob, Status> {
+    async fn start_upload(
+        &self,
+        id: BackupId<'_>,
+        request: &csi::CreateSnapshotRequest,
+        until: Instant,
+    ) -> Result<BackupJob, Status> {
         self.volume(id.volume).await?;
-        self.check_name_is_unused(requested, id.name, id.volume).await?;
+        self.check_name_is_unused(&request.name, id.name, id.volume)
+            .await?;
         let spec = BackupSpec::new(id.volume, id.name);
-        let started = self.client().create_backup(id.remote, &spec).await;
-        started.map_err(|error| match error {
+        let rejected = |error: Error| match error {
             Error::NotFound { .. } => Status::invalid_argument(format!(
                 "cannot back up volume {} to remote {}: {}; the remote must exist and be granted to tenant {}",
                 id.volume,
@@ -77,7 +83,22 @@ impl Controller {
                 self.tenant
             )),
             error => status(&error),
-        })
+        };
+        if parameters::freeze(&request.parameters)? {
+            // The job uses an existing snapshot. A job that would be rejected must not leave one behind.
+            let check = calls::create_backup(id.remote, &spec).dry_run();
+            self.client().send(check).await.map_err(rejected)?;
+            let snapshot = SnapshotSpec {
+                volume: id.volume.to_owned(),
+                name: id.name.to_owned(),
+            };
+            self.create_snapshots_and_wait(vec![snapshot], true, until)
+                .await?;
+        }
+        self.client()
+            .create_backup(id.remote, &spec)
+            .await
+            .map_err(rejected)
     }
 
     /// Waits until the job has taken its snapshot. The result does not depend on the upload, so that

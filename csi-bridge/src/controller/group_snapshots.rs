@@ -45,6 +45,7 @@ impl csi::group_controller_server::GroupController for Controller {
                  VolumeGroupSnapshotClass, and back up each claim with a VolumeSnapshot",
             ));
         }
+        let freeze = parameters::freeze(&request.parameters)?;
         let sources: BTreeSet<&String> = request.source_volume_ids.iter().collect();
         if sources.is_empty() {
             return Err(Status::invalid_argument("source_volume_ids is missing"));
@@ -69,7 +70,9 @@ impl csi::group_controller_server::GroupController for Controller {
             volume: volume.clone(),
             name: name.clone(),
         });
-        let created = self.create_snapshots_and_wait(specs.collect(), until).await?;
+        let created = self
+            .create_snapshots_and_wait(specs.collect(), freeze, until)
+            .await?;
         let snapshots = created.iter().map(to_csi_snapshot).collect::<Result<_, _>>()?;
         Ok(Response::new(csi::CreateVolumeGroupSnapshotResponse {
             group_snapshot: Some(group(name, snapshots)),

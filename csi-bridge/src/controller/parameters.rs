@@ -183,6 +183,13 @@ pub(super) fn remote(given: &HashMap<String, String>) -> Result<Option<&str>, St
     value.map(|value| object_name("remote", value)).transpose()
 }
 
+/// Returns the parameter `freeze` of a VolumeSnapshotClass or a VolumeGroupSnapshotClass.
+pub(super) fn freeze(given: &HashMap<String, String>) -> Result<bool, Status> {
+    given
+        .get("freeze")
+        .map_or(Ok(false), |value| switch("freeze", value))
+}
+
 /// Validates a parameter that names a Stor object of the same `kind`.
 fn object_name<'a>(kind: &str, value: &'a str) -> Result<&'a str, Status> {
     if names::is_valid(value) {

@@ -1,14 +1,15 @@
 //! Snapshots of single volumes.
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
-use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
+use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsRequest};
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::backup_id::BackupId;
 use super::volumes::page;
-use super::{Controller, names};
+use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
 use crate::status_codes::{ignore_not_found, status};
 use crate::wait::Poller;
@@ -53,6 +54,7 @@ impl Controller {
     ) -> Result<csi::Snapshot, Status> {
         let name = names::snapshot(&request.name)?;
         let source = required(&request.source_volume_id, "source_volume_id")?;
+        let freeze = parameters::freeze(&request.parameters)?;
         let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
         let volume = self.volume(source).await?;
         self.check_name_is_unused(&request.name, &name, &volume.name)
@@ -61,7 +63,7 @@ impl Controller {
             volume: volume.name.clone(),
             name,
         };
-        let created = self.create_snapshots_and_wait(vec![spec], until).await?;
+        let created = self.create_snapshots_and_wait(vec![spec], freeze, until).await?;
         let one = created
             .first()
             .ok_or_else(|| Status::aborted("the snapshot no longer exists; retry later"))?;
@@ -93,13 +95,14 @@ impl Controller {
     pub(super) async fn create_snapshots_and_wait(
         &self,
         snapshots: Vec<SnapshotSpec>,
+        freeze: bool,
         until: Instant,
     ) -> Result<Vec<Snapshot>, Status> {
         let id = snapshots
             .first()
             .map_or_else(String::new, |one| names::snapshot_id(&one.volume, &one.name));
-        let spec = SnapshotsSpec { snapshots };
-        let begun = self.client().create_snapshots(&spec).await;
+        let spec = SnapshotsRequest::new(snapshots, freeze);
+        let begun = self.client().send(calls::request_snapshots(&spec)).await;
         begun.map_err(|error| status(&error))?;
         let mut poller = Poller::new(until, format!("snapshot {id}"));
         loop {

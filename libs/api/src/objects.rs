@@ -11,6 +11,7 @@ mod checksums;
 mod engine;
 mod enrollment;
 mod format;
+mod freeze;
 mod io;
 mod node;
 mod node_check;
@@ -33,6 +34,7 @@ pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, Membe
 pub use format::{
     AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, Rekey, VolumeDetails, VolumeRequest,
 };
+pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,

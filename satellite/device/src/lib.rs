@@ -12,6 +12,7 @@ mod devnode;
 pub mod extent_map;
 pub mod fd_passing;
 pub mod file;
+pub mod freeze;
 pub mod fusemount;
 pub mod kernel_version;
 pub mod loopdev;

@@ -37,6 +37,7 @@ mod scrub;
 mod signing_key;
 mod snapshot;
 mod snapshot_check;
+mod snapshot_freeze;
 mod snapshot_replica;
 mod snapshot_restore;
 mod tenant;
@@ -258,6 +259,10 @@ impl Apply<'_> {
             Action::DeferVolumeDeletion(args) => {
                 Box::pin(self.defer_volume_deletion(&args.name, args.expect))
             }
+            Action::CreateSnapshots(args) if args.freeze => {
+                Box::pin(self.create_frozen_snapshots(args.group, &args.snapshots))
+            }
+            Action::AdvanceFreeze(args) => Box::pin(self.advance_freeze(args)),
             Action::CreateSnapshots(args) => Box::pin(self.create_snapshots(args.group, &args.snapshots)),
             Action::CommitSnapshots { group } => Box::pin(self.commit_snapshots(*group)),
             Action::FailSnapshots(args) => Box::pin(self.fail_snapshots(args.group, &args.reason)),

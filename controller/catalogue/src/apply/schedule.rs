@@ -42,6 +42,8 @@ impl Apply<'_> {
                 "it covers other volumes".to_owned()
             } else if existing.spec.remote != spec.remote {
                 "it has another remote".to_owned()
+            } else if existing.spec.freeze != spec.freeze {
+                format!("its setting freeze is {}", existing.spec.freeze)
             } else if existing.spec != *spec {
                 "it has other retention rules".to_owned()
             } else {
@@ -259,9 +261,8 @@ impl Apply<'_> {
         planned: i64,
         new: NewSnapshot,
     ) -> ApplyResult<()> {
-        let id = schedule.id.to_string();
         let Some(remote) = &schedule.spec.remote else {
-            return self.create_scheduled_snapshot(&id, planned, new).await;
+            return self.create_scheduled_snapshot(schedule, planned, new).await;
         };
         let run = Run {
             schedule_id: schedule.id,
@@ -293,7 +294,7 @@ impl Apply<'_> {
         let volume = volume.row.volume;
         self.require_earlier_run_finished((volume.0, &new.volume), schedule.id)
             .await?;
-        self.create_scheduled_snapshot(&id, planned, new).await?;
+        self.create_scheduled_snapshot(schedule, planned, new).await?;
         self.queue_backup((snapshot.0, remote), snapshot, Some(run), false)
             .await
     }
@@ -301,7 +302,7 @@ impl Apply<'_> {
     /// Requests one snapshot and records the schedule as its owner. A rejection has written nothing.
     async fn create_scheduled_snapshot(
         &mut self,
-        schedule: &str,
+        schedule: &Schedule,
         planned: i64,
         new: NewSnapshot,
     ) -> ApplyResult<()> {
@@ -309,7 +310,7 @@ impl Apply<'_> {
         let (is_name_used, is_busy): (bool, bool) = sqlx::query_as(sql::SCHEDULED_SNAPSHOT_CONFLICTS)
             .bind(volume.row.volume.to_string())
             .bind(&new.name)
-            .bind(schedule)
+            .bind(schedule.id.to_string())
             .fetch_one(&mut *self.conn)
             .await?;
         if is_name_used || is_busy {
@@ -325,9 +326,13 @@ impl Apply<'_> {
             return Err(Rejected::State { object, state }.into());
         }
         let id = new.id;
-        self.create_snapshots(id.0, &[new]).await?;
+        if schedule.spec.freeze {
+            self.create_frozen_snapshots(id.0, &[new]).await?;
+        } else {
+            self.create_snapshots(id.0, &[new]).await?;
+        }
         sqlx::query(sql::OWN_SNAPSHOT)
-            .bind(schedule)
+            .bind(schedule.id.to_string())
             .bind(planned)
             .bind(id.to_string())
             .execute(&mut *self.conn)

@@ -14,6 +14,7 @@ use super::node::count;
 use super::recovery::ensure_verified;
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::command::NewSnapshot;
+use crate::feature_version::FREEZE;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
@@ -161,10 +162,7 @@ impl Apply<'_> {
 
     pub(super) async fn fail_snapshots(&mut self, group: Uuid, reason: &str) -> ApplyResult {
         let all = snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await?;
-        if !all
-            .iter()
-            .any(|snapshot| snapshot.phase == SnapshotPhase::Creating)
-        {
+        if !all.iter().any(Snapshot::is_being_taken) {
             return Ok(Outcome::Unchanged);
         }
         if !self.dry_run {
@@ -221,7 +219,8 @@ impl Apply<'_> {
         match found {
             // A snapshot in a group may only become ready after the group was committed.
             Some(snapshot)
-                if snapshot.phase == SnapshotPhase::Creating && !(is_ready && snapshot.awaits_commit()) =>
+                if snapshot.phase == SnapshotPhase::Creating
+                    && !(is_ready && (snapshot.awaits_commit() || snapshot.awaits_freeze())) =>
             {
                 Ok(Some(snapshot))
             }
@@ -293,7 +292,9 @@ impl Apply<'_> {
                 .any(|snap_replica| snap_replica.phase == phase)
         };
         let is_complete = |snapshot: &Snapshot| {
-            snapshot.phase == SnapshotPhase::Taken && !has_phase(snapshot, SnapshotReplicaPhase::Creating)
+            snapshot.phase == SnapshotPhase::Taken
+                && !snapshot.is_being_taken()
+                && !has_phase(snapshot, SnapshotReplicaPhase::Creating)
         };
         if !group.iter().all(is_complete) {
             return Ok(());
@@ -477,6 +478,14 @@ impl Apply<'_> {
             self.touch(&snap_replica.node).await?;
         }
         let volume = load::volume(self.conn, snapshot.volume).await?;
+        // Secondaries freeze too, and the end of any snapshot can start the freeze for the next one.
+        if self.feature_version >= FREEZE
+            && let Some(volume) = &volume
+        {
+            for node in volume.secondaries.keys() {
+                self.touch(node).await?;
+            }
+        }
         if let Some(owner) = volume.and_then(|volume| volume.row.owner) {
             self.touch(&owner).await?;
         }

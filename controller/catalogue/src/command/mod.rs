@@ -72,9 +72,9 @@ pub use schedule::{
     StoredScheduleSpec, Target,
 };
 pub use snapshot::{
-    CloneSpec, CloneVolume, CreateSnapshots, DeleteSnapshot, DropSnapshotReplica, FailClone, FailSnapshots,
-    NewSnapshot, RebuildSnapshotReplica, Restore, RetryRestore, RollBack, SnapshotReplicasObserved,
-    UndoRollBack,
+    AdvanceFreeze, CloneSpec, CloneVolume, CreateSnapshots, DeleteSnapshot, DropSnapshotReplica, FailClone,
+    FailSnapshots, FreezePhase, NewSnapshot, RebuildSnapshotReplica, Restore, RetryRestore, RollBack,
+    SnapshotReplicasObserved, UndoRollBack,
 };
 pub use transfer::{EndTransfer, FinishImport, StartExport, StartImport};
 pub use volume::{
@@ -231,6 +231,8 @@ pub enum Action {
     DeferVolumeDeletion(DeferVolumeDeletion),
     /// Creates a group of snapshots at one point in time. Either all become ready, or none.
     CreateSnapshots(CreateSnapshots),
+    /// Records what the nodes have reported about the file system freezes of a snapshot group.
+    AdvanceFreeze(AdvanceFreeze),
     /// Commits a snapshot group: every engine of the group has paused writes, so the snapshots may be taken.
     #[serde(rename = "go-snapshots")]
     CommitSnapshots {

@@ -21,6 +21,9 @@ pub struct StoredScheduleSpec {
     /// The remote to which the snapshots are backed up. `retention` then applies to the backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<String>,
+    /// Freeze the mounted file system of each volume for its snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
 }
 
 /// The volumes of a schedule. Each run evaluates the target again.

@@ -116,6 +116,51 @@ pub struct CreateSnapshots {
     pub group: Uuid,
     /// The snapshots to create.
     pub snapshots: Vec<NewSnapshot>,
+    /// Freeze the mounted file system of each volume for its snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
+}
+
+/// The progress of the file system freeze for a snapshot.
+///
+/// ```text
+/// requested --+--> held --> confirmed
+///             +--> skipped
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FreezePhase {
+    /// The nodes freeze. The engine does not know the snapshot yet.
+    Requested,
+    /// The whole group is frozen, so the engine may take the snapshot.
+    Held,
+    /// The file system was still frozen after the snapshot had been taken.
+    Confirmed,
+    /// There was nothing to freeze.
+    Skipped,
+}
+
+impl FreezePhase {
+    pub(crate) const ALL: [Self; 4] = [Self::Requested, Self::Held, Self::Confirmed, Self::Skipped];
+
+    /// The name under which the phase is stored.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Requested => "requested",
+            Self::Held => "held",
+            Self::Confirmed => "confirmed",
+            Self::Skipped => "skipped",
+        }
+    }
+}
+
+/// The arguments of [`Action::AdvanceFreeze`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdvanceFreeze {
+    /// Group ID.
+    pub group: Uuid,
+    /// Snapshots of the group with their next phases. A phase that does not follow the current one is ignored.
+    pub phases: Vec<(SnapshotId, FreezePhase)>,
 }
 
 /// The arguments of [`Action::FailSnapshots`].

@@ -262,6 +262,7 @@ pub(crate) fn create_snapshots(group: u128, name: &str, volumes: &[u128]) -> Act
                 name: name.into(),
             })
             .collect(),
+        freeze: false,
     })
 }
 

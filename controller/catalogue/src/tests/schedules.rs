@@ -21,6 +21,7 @@ fn create(id: Uuid, target: Target) -> Action {
         target,
         retention,
         remote: None,
+        freeze: false,
     };
     Action::CreateSchedule(CreateSchedule {
         id,

@@ -61,6 +61,7 @@ async fn create_snapshot(c: &mut Catalogue, members: &[u32], config: u64) {
             volume: "v1".into(),
             name: "a".into(),
         }],
+        freeze: false,
     });
     assert_eq!(c.run(create).await, Ok(Outcome::Created));
     let members = members.iter().copied().map(ReplicaId).collect();

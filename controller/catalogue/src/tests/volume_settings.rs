@@ -101,6 +101,7 @@ async fn snapshot_of_unformatted(c: &mut Catalogue, then_used: bool) -> Snapshot
     let create = Action::CreateSnapshots(CreateSnapshots {
         group: Uuid::from_u128(7),
         snapshots: vec![new],
+        freeze: false,
     });
     c.run(create).await.unwrap();
     if then_used {

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
 use stor_catalogue::command::{
-    DropSnapshotReplica, FailSnapshots, RebuildSnapshotReplica, SnapshotReplicasObserved,
+    AdvanceFreeze, DropSnapshotReplica, FailSnapshots, RebuildSnapshotReplica, SnapshotReplicasObserved,
 };
 use stor_catalogue::row::{ReplicaPhase, Volume};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_decisions::freeze;
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::failed_pools::failure;
 use stor_proto::satellite::SnapshotReplicaState;
@@ -56,13 +57,23 @@ impl SnapshotGroups {
         for (group, all) in groups {
             // The snapshots are taken. The background copy may take as long as a full volume copy, and it
             // blocks no I/O.
-            if all.iter().all(|snapshot| snapshot.phase == SnapshotPhase::Taken) {
+            if !all.iter().any(|snapshot| snapshot.is_being_taken()) {
                 continue;
             }
             let since = *self.since.entry(group).or_insert(now);
+            let phases = match freeze::advance(&all, attached, observed) {
+                Ok(phases) => phases,
+                Err(reason) => {
+                    actions.push(Action::FailSnapshots(FailSnapshots { group, reason }));
+                    continue;
+                }
+            };
             if now.saturating_duration_since(since) >= SNAPSHOT_TIMEOUT {
-                let reason = timeout_reason(&all, attached, observed);
+                let reason = freeze::timeout_reason(&all, attached, observed)
+                    .unwrap_or_else(|| timeout_reason(&all, attached, observed));
                 actions.push(Action::FailSnapshots(FailSnapshots { group, reason }));
+            } else if !phases.is_empty() {
+                actions.push(Action::AdvanceFreeze(AdvanceFreeze { group, phases }));
             } else if all
                 .iter()
                 .all(|snapshot| snapshot.awaits_commit() && is_quiesced(snapshot, attached, observed))

@@ -1,12 +1,14 @@
 use std::sync::Arc;
 
 use stor_catalogue::command::{
-    DropSnapshotReplica, FailSnapshots, Purpose, RebuildSnapshotReplica, SnapshotReplicasObserved,
+    DropSnapshotReplica, FailSnapshots, FreezePhase, Purpose, RebuildSnapshotReplica,
+    SnapshotReplicasObserved,
 };
 use stor_catalogue::row::{Attachment, ReplicaLocation};
 use stor_catalogue::snapshot::SnapshotReplica;
 use stor_decisions::observed::NodeReport;
-use stor_proto::satellite::{EngineStatus, SnapshotReplicaStatus, Status};
+use stor_proto::Features;
+use stor_proto::satellite::{EngineStatus, FreezeProgress, FreezeStatus, SnapshotReplicaStatus, Status};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
@@ -40,6 +42,7 @@ fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
         revision: 5,
         clone: None,
         clone_created: false,
+        freeze: None,
         replicas: BTreeMap::from([(ReplicaId(0), copy)]),
         tenant: None,
         mismatches: None,
@@ -321,4 +324,54 @@ fn silent_snapshot_replica_is_lost_only_if_another_is_complete() {
     for final_state in [SnapshotReplicaState::Failed, SnapshotReplicaState::Missing] {
         assert_eq!(lost_of(final_state, false, false), ["s2"]);
     }
+}
+
+#[test]
+fn group_is_frozen_together_and_confirmed_only_by_a_thaw() {
+    use FreezePhase::{Confirmed, Held, Requested, Skipped};
+    use FreezeProgress::{Failed, Frozen, NotMounted, Starting, Thawed};
+    let now = Instant::now();
+    let advance = |phase, progress: [FreezeProgress; 2], features| {
+        let group = [1, 2].map(|n| Snapshot {
+            freeze: Some(phase),
+            ..snapshot(n, SnapshotPhase::Creating)
+        });
+        let mut volumes = [1, 2].map(volume);
+        for volume in &mut volumes {
+            volume.attachment.as_mut().unwrap().transport = "nbd".into();
+        }
+        let freezes = group.iter().zip(progress).map(|(one, progress)| FreezeStatus {
+            snapshot_id: one.id.to_string(),
+            progress: progress.into(),
+            error: String::new(),
+        });
+        let status = Status {
+            freezes: freezes.collect(),
+            ..Status::default()
+        };
+        let report = NodeReport {
+            features,
+            ..NodeReport::new(status, now, String::new())
+        };
+        let observed = Observations::new([("k1".to_owned(), Arc::new(report))].into(), now);
+        let phases = freeze::advance(&group.each_ref(), &volumes, &observed);
+        phases.map(|all| all.into_iter().map(|(_, phase)| phase).collect::<Vec<_>>())
+    };
+    for (phase, progress, expected) in [
+        (Requested, [Frozen, Starting], Some(vec![])),
+        (Requested, [Frozen, NotMounted], Some(vec![Held, Skipped])),
+        (Requested, [Starting, Failed], None),
+        (Held, [Frozen, Starting], Some(vec![])),
+        (Held, [Frozen, Thawed], Some(vec![Confirmed])),
+        (Held, [Thawed, Failed], None),
+        (Held, [Thawed, NotMounted], None),
+    ] {
+        assert_eq!(
+            advance(phase, progress, Features::SUPPORTED).ok(),
+            expected,
+            "{phase:?} {progress:?}"
+        );
+    }
+    let refusal = advance(Requested, [Starting; 2], Features::default()).unwrap_err();
+    assert!(refusal.contains("too old"), "{refusal}");
 }

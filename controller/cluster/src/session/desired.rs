@@ -11,7 +11,7 @@ use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
-use stor_decisions::drbd_device;
+use stor_decisions::{drbd_device, freeze};
 use stor_proto::satellite as proto;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{SyncState, VolumeRow};
@@ -211,16 +211,17 @@ fn add_snapshots(
             });
         }
         // Snapshots are sorted by request time, so the oldest is taken first.
-        if creating {
+        if one.is_being_taken() {
             next.entry(one.volume.to_string()).or_insert(one);
         }
     }
-    for engine in desired.engines.iter_mut().filter(|engine| !engine.forwards) {
-        if let Some(one) = engine
-            .volume
-            .as_ref()
-            .and_then(|volume| next.get(&volume.volume_id))
-        {
+    for engine in &mut desired.engines {
+        let id = engine.volume.as_ref().map(|volume| &volume.volume_id);
+        let Some((one, volume)) = id.and_then(|id| next.get(id).zip(volumes.get(id))) else {
+            continue;
+        };
+        engine.freeze = freeze::request(one, volume, node);
+        if !engine.forwards && one.phase == SnapshotPhase::Creating && !one.awaits_freeze() {
             engine.snapshot_id = one.id.to_string();
             engine.snapshot_hold = one.awaits_commit();
         }
@@ -417,6 +418,7 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
         snapshot_id: String::new(),
         change: None,
         snapshot_hold: false,
+        freeze: None,
         scrub: volume
             .scrub
             .as_ref()

@@ -331,6 +331,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
             ..Retention::default()
         },
         remote: Some("r".into()),
+        freeze: false,
     };
     let join = Action::SetVolumeProperties(SetVolumeProperties {
         name: "v1".into(),
@@ -415,6 +416,7 @@ async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
             ..Retention::default()
         },
         remote: Some("r".into()),
+        freeze: false,
     };
     c.run(Action::CreateSchedule(CreateSchedule {
         id: JOB,

@@ -296,6 +296,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--remote",
                 "none: snapshots only",
             ),
+            optional("freeze", "Freeze mounted file systems", Switch, "--freeze", ""),
             optional("keep", "Newest to keep", Number, "--keep", "0"),
             optional("keep_daily", "Daily to keep", Number, "--keep-daily", "0"),
             optional("keep_weekly", "Weekly to keep", Number, "--keep-weekly", "0"),

@@ -264,8 +264,15 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[
             fixed("volume", Text),
             required("name", "Name", Text, "", "before-upgrade"),
+            optional("freeze", "Freeze the mounted file system", Switch, "--freeze", ""),
         ],
-        body: |snapshot| json!({"snapshots": [snapshot]}),
+        body: |mut snapshot| match snapshot
+            .as_object_mut()
+            .and_then(|fields| fields.remove("freeze"))
+        {
+            Some(freeze) => json!({"snapshots": [snapshot], "freeze": freeze}),
+            None => json!({"snapshots": [snapshot]}),
+        },
         ..ON_VOLUME
     },
     Action {

@@ -86,7 +86,7 @@ pub(super) fn schedule_row(session: &Session, schedule: &Schedule) -> [Markup; 1
     [
         text(&schedule.name),
         html! { code { (schedule.cron) } },
-        text(schedule.target.to_string()),
+        html! { (text(schedule.target.to_string())) @if schedule.freeze { " " span.muted { "with freeze" } } },
         optional(schedule.remote.as_ref()),
         text(schedule.describe_retention()),
         html! { (badge(&schedule.state)) @if let Some(reason) = reason { " " span.muted { (text(reason)) } } },

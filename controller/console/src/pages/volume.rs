@@ -4,7 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{
-    Attachment, AttachmentRole, IoReport, Replica, Snapshot, SnapshotCopyState, Volume, VolumeDetails,
+    Attachment, AttachmentRole, IoReport, Replica, SnapshotCopyState, SnapshotDetails, Volume, VolumeDetails,
     VolumeState,
 };
 use stor_api::size;
@@ -23,7 +23,7 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let encoded = encode(name);
     let volume: VolumeDetails = session.api.get(&format!("/volumes/{encoded}")).await?;
-    let snapshots: Vec<Snapshot> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
+    let snapshots: Vec<SnapshotDetails> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
     let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
     let params = [("volume", name)];
@@ -172,12 +172,12 @@ fn details(volume: &VolumeDetails) -> Markup {
     ])
 }
 
-fn snapshot_table(session: &Session, snapshots: &[Snapshot]) -> Markup {
+fn snapshot_table(session: &Session, snapshots: &[SnapshotDetails]) -> Markup {
     let rows = snapshots.iter().map(|snapshot| {
         let params = [("volume", snapshot.volume.as_str()), ("snapshot", &snapshot.name)];
         let present = snapshot.copies.iter().filter(|one| one.state == SnapshotCopyState::Present).count();
         [
-            text(&snapshot.name),
+            html! { (text(&snapshot.name)) @if let Some(freeze) = snapshot.freeze { " " span.muted { (freeze.describe()) } } },
             html! { (badge(&snapshot.state)) " " (widgets::sentence(&snapshot.reason)) },
             bytes(snapshot.size_bytes),
             html! { (present) " of " (snapshot.wanted_copies) },

@@ -52,6 +52,7 @@ pub(crate) mod tests {
                 target: Target::Volume("v1".into()),
                 retention: Retention::default(),
                 remote: None,
+                freeze: false,
             },
             created: "2026-03-01T12:00:00.250Z".into(),
             revision: 1,

@@ -27,6 +27,7 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
         Target::Catalogue => schedule.target.catalogue = true,
     }
     schedule.remote.clone_from(&row.spec.remote);
+    schedule.freeze = row.spec.freeze;
     let retention = row.spec.retention;
     (schedule.keep, schedule.keep_daily) = (retention.last, retention.daily);
     (schedule.keep_weekly, schedule.keep_monthly) = (retention.weekly, retention.monthly);

@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{RestoreRequest, Snapshot};
+use stor_api::objects::{RestoreRequest, SnapshotDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::command::{CloneSpec, CloneVolume, NewSnapshot};
@@ -25,7 +25,7 @@ use crate::response::{HandlerResult, change, no_content};
 /// snapshot shows the progress. After a failure, it shows the error for one minute.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = RestoreRequest,
-    responses((status = 202, body = Snapshot, description = "The clone has finished when the new volume leaves the state creating"),
+    responses((status = 202, body = SnapshotDetails, description = "The clone has finished when the new volume leaves the state creating"),
         (status = 204, description = "The clone already exists"), (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,

@@ -116,6 +116,7 @@ pub(super) async fn create(
         target: target(&request)?,
         retention: retention(&request)?,
         remote: request.remote.clone(),
+        freeze: request.freeze,
     };
     if request.catalogue {
         Requirement::role(Role::Admin).check(caller)?;
@@ -155,6 +156,10 @@ fn first_run(cron: &str) -> Result<Timestamp, Failure> {
 
 fn target(request: &ScheduleSpec) -> Result<Target, Failure> {
     match (&request.volume, &request.class, request.selector.is_empty()) {
+        _ if request.catalogue && request.freeze => Err(Failure::invalid(
+            "a schedule for the catalogue has no file system to freeze",
+        )
+        .remedy("omit --freeze")),
         (None, None, true) if request.catalogue && request.remote.is_some() => Ok(Target::Catalogue),
         _ if request.catalogue => Err(Failure::invalid(
             "a schedule for the catalogue needs a remote, and takes no volume, class or selector",

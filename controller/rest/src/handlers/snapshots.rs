@@ -7,7 +7,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
-use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
+use stor_api::objects::{Page, SnapshotDetails, SnapshotsRequest};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{CreateSnapshots, DeleteSnapshot, NewSnapshot};
 use stor_catalogue::outcome::Kind;
@@ -16,8 +16,7 @@ use stor_catalogue::{Action, Outcome, load};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
-use stor_decisions::recovery;
-use stor_decisions::status;
+use stor_decisions::{freeze, recovery, status};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
@@ -25,21 +24,26 @@ use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Param
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page, plan};
 
-async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
+async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<SnapshotDetails>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
     let volumes = load::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
     let volumes: BTreeMap<_, _> = volumes.iter().map(|volume| (volume.row.volume, volume)).collect();
     let volume_of = |row: &snapshot::Snapshot| volumes.get(&row.volume).copied();
     Ok(rows
         .iter()
-        .map(|row| status::snapshot(row, volume_of(row), &view.observations))
+        .map(|row| {
+            SnapshotDetails::new(
+                status::snapshot(row, volume_of(row), &view.observations),
+                freeze::result(row),
+            )
+        })
         .collect())
 }
 
 /// List snapshots, sorted by volume and then in request order. With `volume`, lists only that volume's
 /// snapshots.
 #[utoipa::path(get, path = "/api/v1/snapshots", operation_id = "snapshots_list", tag = "snapshots", params(ListParams),
-    responses((status = 200, body = Page<Snapshot>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<SnapshotDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -56,7 +60,7 @@ pub(super) async fn list(
     rows.retain(|row| list.tenant.is_none() || row.tenant == list.tenant);
     rows.sort_by_cached_key(snapshot::Snapshot::list_key);
     let items = to_api(&mut view, &rows).await?;
-    Ok(page(items, &list, |item: &Snapshot| {
+    Ok(page(items, &list, |item: &SnapshotDetails| {
         let row = rows.iter().rfind(|row| row.id.to_string() == item.id);
         row.map(snapshot::Snapshot::list_key).unwrap_or_default()
     }))
@@ -65,7 +69,7 @@ pub(super) async fn list(
 /// Get a snapshot with its replicas.
 #[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_get", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Snapshot), (status = "default", body = Problem)))]
+    responses((status = 200, body = SnapshotDetails), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,
@@ -94,14 +98,14 @@ pub(super) async fn show_snapshot(
 /// All snapshots of one request capture the same instant: writes to all their volumes are paused together,
 /// for at most 5 s.
 #[utoipa::path(post, path = "/api/v1/snapshots", operation_id = "snapshots_create", tag = "snapshots", params(MutationOptions),
-    request_body = SnapshotsSpec,
-    responses((status = 201, body = Page<Snapshot>, description = "Poll the snapshots until they are ready or failed"),
-        (status = 200, body = Page<Snapshot>, description = "The snapshots already exist"),
+    request_body = SnapshotsRequest,
+    responses((status = 201, body = Page<SnapshotDetails>, description = "Poll the snapshots until they are ready or failed"),
+        (status = 200, body = Page<SnapshotDetails>, description = "The snapshots already exist"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<SnapshotsSpec>,
+    Body(spec): Body<SnapshotsRequest>,
 ) -> HandlerResult {
     check(&spec)?;
     let mut view = ctx.read_view().await?;
@@ -109,6 +113,10 @@ pub(super) async fn create(
         let row = require_volume(&mut view, &one.volume).await?;
         if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
             return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
+        }
+        if spec.freeze {
+            freeze::check_support(&row, &view.observations)
+                .map_err(|reason| Failure::conflict("state", reason))?;
         }
     }
     let snapshots = spec.snapshots.iter().map(|one| NewSnapshot {
@@ -119,13 +127,19 @@ pub(super) async fn create(
     let action = Action::CreateSnapshots(CreateSnapshots {
         group: Uuid::now_v7(),
         snapshots: snapshots.collect(),
+        freeze: spec.freeze,
     });
     if options.dry_run {
         let steps = match view.check(&action).await?? {
             Outcome::Unchanged => Vec::new(),
             Outcome::Created | Outcome::Changed | Outcome::Row(_) => {
                 let step = |one: &stor_api::objects::SnapshotSpec| {
-                    format!("create snapshot {}@{}", one.volume, one.name)
+                    let freeze = if spec.freeze {
+                        " with its file system frozen"
+                    } else {
+                        ""
+                    };
+                    format!("create snapshot {}@{}{freeze}", one.volume, one.name)
                 };
                 spec.snapshots.iter().map(step).collect()
             }
@@ -143,7 +157,7 @@ pub(super) async fn create(
     Ok((created(&outcome), Json(Page { items, next: None })).into_response())
 }
 
-fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
+fn check(spec: &SnapshotsRequest) -> Result<(), Failure> {
     if spec.snapshots.is_empty() || spec.snapshots.len() > MAX_GROUP_SIZE {
         let count = spec.snapshots.len();
         return Err(Failure::invalid(format!(
@@ -166,7 +180,7 @@ fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
 /// Delete a snapshot. Volumes that were created from it are not affected.
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_delete", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = Snapshot, description = "The deletion has finished when the snapshot is no longer found"),
+    responses((status = 202, body = SnapshotDetails, description = "The deletion has finished when the snapshot is no longer found"),
         (status = 204, description = "Deleted"), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,

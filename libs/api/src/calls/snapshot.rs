@@ -1,11 +1,19 @@
 //! Calls for snapshots, clones and schedules.
 
 use super::{Call, Method};
-use crate::objects::{Page, RestoreRequest, Schedule, ScheduleSpec, Snapshot, SnapshotsSpec, Volume};
+use crate::objects::{
+    Page, RestoreRequest, Schedule, ScheduleSpec, Snapshot, SnapshotDetails, SnapshotsRequest, SnapshotsSpec,
+    Volume,
+};
 
 /// Starts to create snapshots at the same instant. Poll them until they are ready or have failed.
 pub fn create_snapshots(spec: &SnapshotsSpec) -> Call<Page<Snapshot>> {
     Call::new(Method::POST, &["snapshots"]).body(spec).returning()
+}
+
+/// Like [`create_snapshots`], with all options.
+pub fn request_snapshots(request: &SnapshotsRequest) -> Call<Page<SnapshotDetails>> {
+    Call::new(Method::POST, &["snapshots"]).body(request).returning()
 }
 
 /// Starts to delete a snapshot. The deletion is complete when the snapshot is no longer found.

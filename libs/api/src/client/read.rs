@@ -6,8 +6,8 @@ use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
     Engine, EngineRollout, Event, IoReport, Mount, Node, NodeDetails, Orphan, Page, Pool, PoolDetails,
-    Remote, Replica, Schedule, Snapshot, SnapshotBlocks, Status, StopCheck, Tenant, Token, TokenDetails,
-    Tombstone, Volume, VolumeDetails,
+    Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck, Tenant, Token,
+    TokenDetails, Tombstone, Volume, VolumeDetails,
 };
 
 impl Client {
@@ -155,6 +155,17 @@ impl Client {
 
     /// One snapshot.
     pub async fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Error> {
+        self.get(&format!("/api/v1/{}", snapshot_path(volume, name)))
+            .await
+    }
+
+    /// Like [`Self::snapshots`], with all fields.
+    pub async fn snapshots_with_details(&self, filter: &Filter) -> Result<Vec<SnapshotDetails>, Error> {
+        self.list("/api/v1/snapshots", filter).await
+    }
+
+    /// Like [`Self::snapshot`], with all fields.
+    pub async fn snapshot_details(&self, volume: &str, name: &str) -> Result<SnapshotDetails, Error> {
         self.get(&format!("/api/v1/{}", snapshot_path(volume, name)))
             .await
     }

@@ -35,6 +35,9 @@ pub struct ScheduleSpec {
     /// only the snapshot of the latest backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<String>,
+    /// Freeze the mounted file system of each volume for its snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
     /// Number of newest snapshots to keep of each volume.
     #[serde(default)]
     pub keep: u16,
@@ -73,6 +76,9 @@ pub struct Schedule {
     /// The remote that receives the backups. Absent if the schedule only takes snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<String>,
+    /// Freeze the mounted file system of each volume for its snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
     /// Number of newest snapshots that are kept of each volume.
     pub keep: u16,
     /// Number of days for which the newest snapshot is kept.

@@ -32,6 +32,7 @@ fn sample_snapshot() -> Snapshot {
         revision: 1,
         clone: None,
         clone_created: false,
+        freeze: None,
         replicas: BTreeMap::from([
             (ReplicaId(0), copy("s1", SnapshotReplicaPhase::Ready)),
             (ReplicaId(1), copy("s2", SnapshotReplicaPhase::Creating)),
