@@ -9,6 +9,7 @@ mod backup;
 pub mod catalogue_requests;
 pub mod check;
 pub mod desired;
+pub mod freeze;
 mod import;
 mod mutations;
 pub mod rebuild;

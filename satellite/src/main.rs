@@ -17,6 +17,7 @@ use stor_replication::ids::VolumeId;
 use stor_replication::resync_queue::DEFAULT_SLOTS;
 use stor_satellite::agent::{self, AgentError, Options, ShutdownMode};
 use stor_satellite::attach::transports;
+use stor_satellite::freeze::guard;
 use stor_satellite_control::engine_control::NbdConnection;
 use stor_satellite_server::replica_server::MAX_DATA_THREADS;
 use stor_satellite_storage::pool::disk::lsblk::ScanOptions;
@@ -71,6 +72,9 @@ enum Command {
     /// Serve one attached volume. The agent starts this command; do not run it manually.
     #[command(hide = true)]
     Engine(Engine),
+    /// Freeze a file system for a snapshot. The agent starts this command; do not run it manually.
+    #[command(hide = true)]
+    Freeze(guard::Args),
 }
 
 #[derive(Args, Debug)]
@@ -248,9 +252,11 @@ fn controller(text: &str) -> Result<String, String> {
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
-    // An engine has no settings, and must start even while the configuration file is being edited.
-    let is_engine = arguments.get(1).is_some_and(|word| word == "engine");
-    let arguments = if is_engine {
+    // The agent's children have no settings, and must start even while the configuration file is being edited.
+    let is_child = arguments
+        .get(1)
+        .is_some_and(|word| word == "engine" || word == "freeze");
+    let arguments = if is_child {
         Ok(Arguments::without_file(arguments))
     } else {
         Arguments::load(&Cli::command(), arguments)
@@ -265,9 +271,14 @@ fn main() -> ExitCode {
     let cli = Cli::parse_from(&arguments.words);
     let done = match cli.command {
         Command::Run(run) if cli.check_config => run.check(&arguments),
-        Command::Engine(_) | Command::Probe(_) | Command::Reset(_) if cli.check_config => Ok(()),
+        Command::Engine(_) | Command::Freeze(_) | Command::Probe(_) | Command::Reset(_)
+            if cli.check_config =>
+        {
+            Ok(())
+        }
         Command::Probe(probe) => probe.run(),
         Command::Reset(reset) => reset.run(),
+        Command::Freeze(args) => guard::run(&args).map_err(Into::into),
         Command::Check => print_findings(),
         Command::Run(run) => run_agent(*run),
         Command::Engine(engine) => run_engine(&engine),

@@ -22,6 +22,7 @@ use super::storage::{JobResult, Storage};
 use super::{AgentError, ShutdownMode};
 use crate::attach::{Volumes, process, transports};
 use crate::desired::{Accepted, Desired, Store, StoreError, volume_row};
+use crate::freeze::Freezes;
 use crate::state_dir::Paths;
 
 /// Minimum and maximum interval between polls of the replica server. The minimum applies while a replica is
@@ -61,6 +62,7 @@ pub(super) struct Node {
     store: Store,
     storage: Storage,
     volumes: Volumes,
+    freezes: Freezes,
     status: watch::Sender<Option<SharedStatus>>,
     attached: watch::Sender<Vec<Attached>>,
     /// The cluster ID in the desired state. Empty without one.
@@ -99,7 +101,7 @@ impl Node {
         paths: Paths,
         store: Store,
         storage: Storage,
-        volumes: Volumes,
+        (volumes, freezes): (Volumes, Freezes),
         (status, attached): (watch::Sender<Option<SharedStatus>>, watch::Sender<Vec<Attached>>),
         changed: Arc<Notify>,
         scan_options: ScanOptions,
@@ -117,6 +119,7 @@ impl Node {
             store,
             storage,
             volumes,
+            freezes,
             status,
             attached,
             changed,
@@ -358,6 +361,7 @@ impl Node {
 
     fn reconcile_attachments(&mut self) {
         if let Some(desired) = self.store.desired() {
+            self.freezes.set(desired);
             self.volumes.set(desired);
             let attached = local_api::attached(desired);
             self.attached.send_if_modified(|current| {
@@ -394,6 +398,7 @@ impl Node {
                 ""
             })),
             backup_jobs: self.storage.backup_jobs(),
+            freezes: self.freezes.status(),
             ublk_exhausted: transports::is_ublk_exhausted(),
             // The session fills in the trust digest and the revoked keys.
             ..proto::Status::default()
@@ -419,6 +424,8 @@ impl Node {
 
     async fn shut_down(&mut self, mode: ShutdownMode) {
         tracing::info!(?mode, "satellite is shutting down");
+        // A thaw writes to the volume, so it must start while the replicas are served.
+        self.freezes.set(&Desired::default());
         let _no_handovers = self.volumes.finish_handovers().await;
         if mode == ShutdownMode::Halt {
             self.volumes.halt().await;

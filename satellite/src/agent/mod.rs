@@ -44,6 +44,7 @@ use crate::attach::keys::Keys;
 use crate::attach::{Context, Volumes, transports};
 use crate::check::Checker;
 use crate::desired::{Store, StoreError};
+use crate::freeze::{Freezer, Freezes};
 use crate::state_dir::{Paths, StateDirError};
 use controller_selection::Dialer;
 use enrollment::{CredentialFiles, EnrollmentError};
@@ -234,6 +235,13 @@ pub async fn run(
         keys: Arc::clone(&keys),
         asker: asker.clone(),
     };
+    let freezer = Freezer {
+        paths: paths.clone(),
+        program: Arc::clone(builds.own()),
+        devices: Arc::clone(&devices),
+        changed: Arc::clone(&changed),
+    };
+    let freezes = Freezes::recover(freezer, store.desired());
     let context = Context {
         handovers: Arc::default(),
         device_use: Arc::default(),
@@ -280,7 +288,7 @@ pub async fn run(
         paths,
         store,
         storage,
-        volumes,
+        (volumes, freezes),
         (status_sender, attached),
         changed,
         options.scan_options,

@@ -131,6 +131,8 @@ pub struct DesiredEngine {
     pub stop: bool,
     /// The snapshot to create now.
     pub snapshot: Option<SnapshotTask>,
+    /// The request to freeze the file system for a snapshot.
+    pub freeze: Option<proto::Freeze>,
     /// The scrub to run or continue.
     pub scrub: Option<ScrubTask>,
     /// The permanent ID of the attachment.
@@ -367,6 +369,7 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
         secondaries: from.secondaries.into_iter().map(secondary).collect(),
         transport,
         snapshot,
+        freeze: from.freeze,
         scrub,
         read_only: from.read_only,
         limits: Limits {

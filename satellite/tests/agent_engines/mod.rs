@@ -389,6 +389,7 @@ impl World {
         };
         let engine = DesiredEngine {
             snapshot: None,
+            freeze: None,
             scrub: None,
             transport: self.transport,
             read_only: self.read_only,
