@@ -12,6 +12,7 @@
 
 mod corruption;
 mod filesystem;
+mod health;
 mod mount_failure;
 mod mounts;
 mod publish;
@@ -22,7 +23,9 @@ mod stage_tracker;
 mod unmount;
 mod volume_stats;
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use stor_proto::csi;
@@ -67,6 +70,8 @@ pub(crate) struct Node {
     zone: String,
     locks: OperationLocks,
     stagings: StagingTracker,
+    /// The volumes whose dead file system is being replaced. The kubelet still considers them staged.
+    remounts: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Node {
@@ -79,7 +84,12 @@ impl Node {
             zone,
             locks: OperationLocks::default(),
             stagings: StagingTracker::default(),
+            remounts: Arc::default(),
         }
+    }
+
+    fn remounts(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.remounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_volume(&self, volume: &str) -> Result<OperationGuard, Status> {
@@ -186,6 +196,7 @@ impl csi::node_server::Node for Node {
         let volume = required(&request.volume_id, "volume_id")?;
         let staging = path(&request.staging_target_path, "staging_target_path")?;
         let _guard = self.lock_for_unstage(volume, until).await?;
+        self.remounts().remove(volume);
         self.unmount_stale(volume, &staging, until).await?;
         self.unmounts.unmount(volume, &staging, until).await?;
         tracing::info!(volume, staging = %staging.display(), "unstaged");

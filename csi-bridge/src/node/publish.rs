@@ -11,17 +11,52 @@ use tonic::Status;
 
 use super::satellite::Device;
 use super::stage::mount_table_error;
-use super::{Node, mounts, read_only_device};
+use super::{Node, mounts, read_only_device, run_detached};
 use crate::fields::{path, required, signed};
 use crate::volume_capability::Access;
 use crate::wait::Poller;
 
+/// The result of an attempt to publish a volume.
+#[derive(PartialEq, Eq)]
+enum Publication {
+    Done,
+    NeedsRemount,
+}
+
 impl Node {
+    /// Stages the volume again if its file system is dead. The kubelet does not, if one pod directly follows another.
     pub(super) async fn publish(
         &self,
         request: &csi::NodePublishVolumeRequest,
         until: Instant,
     ) -> Result<(), Status> {
+        if self.try_publish(request, until).await? == Publication::Done {
+            return Ok(());
+        }
+        let stage = csi::NodeStageVolumeRequest {
+            volume_id: request.volume_id.clone(),
+            staging_target_path: request.staging_target_path.clone(),
+            volume_capability: request.volume_capability.clone(),
+            volume_context: request.volume_context.clone(),
+            ..csi::NodeStageVolumeRequest::default()
+        };
+        let node = self.clone();
+        run_detached(until, async move { node.stage(&stage, until).await }).await?;
+        self.remounts().remove(&request.volume_id);
+        match self.try_publish(request, until).await? {
+            Publication::Done => Ok(()),
+            Publication::NeedsRemount => Err(Status::unavailable(format!(
+                "the file system of volume {} failed again after it was mounted; see the node's kernel log",
+                request.volume_id
+            ))),
+        }
+    }
+
+    async fn try_publish(
+        &self,
+        request: &csi::NodePublishVolumeRequest,
+        until: Instant,
+    ) -> Result<Publication, Status> {
         let volume = required(&request.volume_id, "volume_id")?;
         let target = path(&request.target_path, "target_path")?;
         let access = Access::of(request.volume_capability.as_ref())?.with_context(&request.volume_context);
@@ -48,14 +83,22 @@ impl Node {
                 (read_only, access.multiple_targets),
                 until,
             )
-            .await;
+            .await
+            .map(|()| Publication::Done);
+        }
+        if self.remounts().contains(volume) {
+            return Ok(Publication::NeedsRemount);
         }
         let staged = mounts::at(staging).map_err(|error| mount_table_error(&error))?;
         if staged.is_none_or(|existing| existing.device != device.number) {
             return Err(Status::failed_precondition(format!(
-                "volume {volume} is not staged at {}",
+                "volume {volume} is not staged at {}: stop all its pods on this node, then start them again",
                 staging.display()
             )));
+        }
+        if self.needs_remount(volume, device.number, staging, until).await? {
+            self.remounts().insert(volume.to_owned());
+            return Ok(Publication::NeedsRemount);
         }
         if let Some(existing) = mounts::at(&target).map_err(|error| mount_table_error(&error))? {
             let read_only = read_only || device.read_only;
@@ -66,7 +109,7 @@ impl Node {
                 // An earlier call was interrupted before it made the mount read-only.
                 mounts::make_read_only(&target).map_err(|error| publish_error(volume, &target, &error))?;
             }
-            return Ok(());
+            return Ok(Publication::Done);
         }
         if !access.multiple_targets
             && let Some(other) = mounts::elsewhere(device.number, &[staging, &target])
@@ -83,7 +126,7 @@ impl Node {
         };
         mounts::bind(staging, &target, read_only, is_expected).map_err(failed)?;
         tracing::info!(volume, target = %target.display(), read_only, "published");
-        Ok(())
+        Ok(Publication::Done)
     }
 
     /// Expands the volume on this node and returns its size in bytes.

@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use super::satellite::Device;
 use super::stage_tracker::{DeviceGuard, Staging};
-use super::{Node, corruption, filesystem, mount_failure, mounts};
+use super::{Node, corruption, filesystem, health, mount_failure, mounts};
 use crate::fields::{MKFS_OPTIONS, path, required};
 use crate::volume_capability::{Access, Mount};
 use crate::wait::Poller;
@@ -71,7 +71,10 @@ impl Node {
         let device = self.device_for(volume, staging, secret, until).await?;
         let read_only = access.read_only || device.read_only;
         if let Some(existing) = mounts::at(staging).map_err(|error| mount_table_error(&error))? {
-            if existing.device == device.number && existing.read_only == read_only {
+            let is_dead = existing.device == device.number
+                && self.needs_remount(volume, device.number, staging, until).await?;
+            let is_usable = existing.device == device.number && !is_dead;
+            if is_usable && existing.read_only == read_only {
                 return if read_only {
                     Ok(())
                 } else {
@@ -80,13 +83,13 @@ impl Node {
             }
             // A mount of a different device is stale: it is left over from this volume's previous device,
             // before the node was fenced.
-            if existing.device == device.number {
+            if is_usable {
                 return Err(Status::already_exists(format!(
                     "volume {volume} is already mounted at {} with different options",
                     staging.display()
                 )));
             }
-            tracing::warn!(volume, staging = %staging.display(), "another device is mounted at the staging path; unmounting it");
+            tracing::warn!(volume, staging = %staging.display(), is_dead, "the mount at the staging path is stale; unmounting it");
             self.unmounts.unmount(volume, staging, until).await?;
         }
         let hold = self.open_device(volume, &device, operation).await?;
@@ -102,6 +105,11 @@ impl Node {
         mounted
             .await
             .unwrap_or_else(|join_error| Err(Status::unavailable(join_error.to_string())))?;
+        // A new mount shares the state of any other one, which may be in a namespace that is not visible here.
+        if self.is_dead(volume, device.number, staging, until).await? {
+            self.unmounts.unmount(volume, staging, until).await?;
+            return Err(Status::failed_precondition(health::dead_message(volume)));
+        }
         if !read_only {
             self.expand_filesystem(volume, &device, staging, until).await?;
         }

@@ -7,6 +7,7 @@ use stor_proto::csi::volume_usage::Unit;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::health::{Condition, dead_message, unresponsive_message};
 use super::publish::is_block_volume;
 use super::stage::mount_table_error;
 use super::{Node, mounts};
@@ -31,33 +32,31 @@ impl Node {
         });
         let number = (reply.major, reply.minor);
         let mounted = mounts::at(at).map_err(|error| mount_table_error(&error))?;
-        if is_block_volume(at, number)? {
-            let usage = csi::VolumeUsage {
+        // The kubelet ignores a response without usage.
+        let only_size = |volume_condition| csi::NodeGetVolumeStatsResponse {
+            usage: vec![csi::VolumeUsage {
                 total: signed(reply.size_bytes),
                 unit: Unit::Bytes.into(),
                 ..csi::VolumeUsage::default()
-            };
-            return Ok(csi::NodeGetVolumeStatsResponse {
-                usage: vec![usage],
-                volume_condition,
-            });
-        }
+            }],
+            volume_condition,
+        };
         if mounted.is_none_or(|existing| existing.device != number) {
-            return Err(absent());
+            return is_block_volume(at, number)?
+                .then(|| only_size(volume_condition))
+                .ok_or_else(absent);
         }
-        // `statvfs` can hang if the volume is unresponsive.
-        let path = at.to_owned();
-        let statvfs = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&path));
-        let found = match tokio::time::timeout_at(until, statvfs).await {
-            Ok(Ok(Ok(found))) => found,
-            Ok(Ok(Err(error))) => return Err(Status::unavailable(format!("{}: {error}", at.display()))),
-            Ok(Err(error)) => return Err(Status::unavailable(error.to_string())),
-            Err(_) => {
-                return Err(Status::deadline_exceeded(format!(
-                    "timed out reading the file system statistics of {}",
-                    at.display()
-                )));
-            }
+        let abnormal = |message| {
+            only_size(Some(csi::VolumeCondition {
+                abnormal: true,
+                message,
+            }))
+        };
+        let found = match self.probe(number, at, until).await? {
+            Condition::Alive(found) => found,
+            _ if !reply.serves => return Ok(only_size(volume_condition)),
+            Condition::Dead => return Ok(abnormal(dead_message(volume))),
+            Condition::Unresponsive => return Ok(abnormal(unresponsive_message(volume))),
         };
         let usage = |unit: Unit, (total, free, available): (u64, u64, u64)| csi::VolumeUsage {
             available: signed(available),
