@@ -6,7 +6,7 @@
 //! publish   staging path ─► bound to the pod's path                            block: the device's node bound to a file
 //! ```
 //!
-//! The plugin is stateless. The kernel reports what is mounted where, the satellite maps volumes to devices,
+//! No call needs stored state. The kernel reports what is mounted where, the satellite maps volumes to devices,
 //! and the catalogue decides whether a volume may be formatted. Every call can therefore be retried, even
 //! after a restart. Unpublishing and unstaging need only the kernel.
 
@@ -20,6 +20,7 @@ mod read_only_device;
 mod satellite;
 mod stage;
 mod stage_tracker;
+mod trim;
 mod unmount;
 mod volume_stats;
 
@@ -40,6 +41,7 @@ use crate::wait::Poller;
 use crate::wait::deadline;
 use satellite::Satellite;
 use stage_tracker::StagingTracker;
+pub(crate) use trim::TrimSettings;
 use unmount::Unmounts;
 
 const CAPABILITIES: [Type; 5] = [
@@ -72,6 +74,7 @@ pub(crate) struct Node {
     stagings: StagingTracker,
     /// The volumes whose dead file system is being replaced. The kubelet still considers them staged.
     remounts: Arc<Mutex<BTreeSet<String>>>,
+    trims: Option<Arc<trim::Schedule>>,
 }
 
 impl Node {
@@ -85,6 +88,7 @@ impl Node {
             locks: OperationLocks::default(),
             stagings: StagingTracker::default(),
             remounts: Arc::default(),
+            trims: None,
         }
     }
 

@@ -111,6 +111,7 @@ impl Node {
             return Err(Status::failed_precondition(health::dead_message(volume)));
         }
         if !read_only {
+            self.schedule_trim(volume);
             self.expand_filesystem(volume, &device, staging, until).await?;
         }
         Ok(())

@@ -51,6 +51,18 @@ impl OwnerFlag {
     }
 }
 
+/// The right of background work to use a mount. An unmount revokes it, and waits until it is dropped.
+#[derive(Debug)]
+pub(super) struct Lease(watch::Receiver<bool>);
+
+impl Lease {
+    /// Waits until the work must stop. Cancel-safe.
+    pub(super) async fn revoked(&self) -> Status {
+        drop(self.0.clone().wait_for(|revoked| *revoked).await);
+        Status::aborted("the volume is being unmounted")
+    }
+}
+
 /// The unmounts in progress. An unmount waits until all written data has reached the volume, so it can block
 /// indefinitely on an unresponsive volume.
 #[derive(Clone, Debug)]
@@ -59,6 +71,7 @@ pub(super) struct Unmounts {
     timeout: Duration,
     /// Keyed by mount point.
     in_progress: Arc<Mutex<BTreeMap<PathBuf, Unmount>>>,
+    leases: Arc<Mutex<BTreeMap<PathBuf, watch::Sender<bool>>>>,
 }
 
 impl Unmounts {
@@ -68,6 +81,30 @@ impl Unmounts {
             satellite,
             timeout,
             in_progress: Arc::default(),
+            leases: Arc::default(),
+        }
+    }
+
+    /// Leases the mount at a path, unless it is leased or being unmounted.
+    pub(super) fn lease(&self, path: &Path) -> Option<Lease> {
+        let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        leases.retain(|_, lease| !lease.is_closed());
+        if leases.contains_key(path) || self.is_in_progress(path) {
+            return None;
+        }
+        Some(Lease(leases.entry(path.to_owned()).or_default().subscribe()))
+    }
+
+    async fn revoke_lease(&self, path: &Path) {
+        let lease = self
+            .leases
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(path)
+            .cloned();
+        if let Some(lease) = lease {
+            lease.send_replace(true);
+            lease.closed().await;
         }
     }
 
@@ -171,14 +208,19 @@ impl Unmounts {
     ) {
         // Use the mounted device, because the volume may have a different device by now.
         let device = at(&path).ok().flatten().map(|mount| mount.device);
-        let mut unmounted = tokio::task::spawn_blocking(move || {
-            flush_if_last_mount(&path);
-            if owner_flag.claim() {
-                rustix::mount::unmount(&path, UnmountFlags::NOFOLLOW)
-            } else {
-                Ok(())
-            }
-        });
+        let unmounted = async {
+            self.revoke_lease(&path).await;
+            let unmount = move || {
+                flush_if_last_mount(&path);
+                if owner_flag.claim() {
+                    rustix::mount::unmount(&path, UnmountFlags::NOFOLLOW)
+                } else {
+                    Ok(())
+                }
+            };
+            tokio::task::spawn_blocking(unmount).await
+        };
+        let mut unmounted = std::pin::pin!(unmounted);
         let (mut last_progress, mut completed) = (Instant::now(), device.and_then(completed_requests));
         // Stop when no receiver is left, because the thread may hang forever.
         while !sender.is_closed() {

@@ -58,6 +58,8 @@ impl Node {
             Condition::Dead => return Ok(abnormal(dead_message(volume))),
             Condition::Unresponsive => return Ok(abnormal(unresponsive_message(volume))),
         };
+        // The kubelet's periodic call finds the volumes that were staged while trimming was off.
+        self.schedule_trim(volume);
         let usage = |unit: Unit, (total, free, available): (u64, u64, u64)| csi::VolumeUsage {
             available: signed(available),
             total: signed(total),
