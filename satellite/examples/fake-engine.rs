@@ -128,6 +128,7 @@ impl Engine {
             resync_delays: Vec::new(),
             lost_offsets: Vec::new(),
             disputed_offset: None,
+            disconnected_secondaries: Vec::new(),
             heartbeat: 0,
             clients: None,
             replicas: Vec::new(),

@@ -9,6 +9,7 @@ pub mod checksums;
 pub mod drbd_device;
 pub mod freeze;
 pub mod observed;
+pub mod offline_use;
 pub mod placement;
 pub mod policy;
 pub mod recovery;

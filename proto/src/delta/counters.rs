@@ -60,7 +60,7 @@ impl Counters for Status {
 
 impl Counters for ReplicaStatus {
     fn clear_counters(&mut self) {
-        self.allocated_bytes = 0;
+        (self.allocated_bytes, self.engine_activity) = (0, 0);
         if let Some(checksums) = &mut self.checksums {
             checksums.unconfirmed_bytes = checksums.unconfirmed_bytes.min(1);
         }

@@ -359,6 +359,9 @@ pub struct Report {
     /// The offset of a sector that cannot be confirmed until a scrub has repaired it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disputed_offset: Option<u64>,
+    /// The attachment numbers of the secondaries that have no connection to this engine.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disconnected_secondaries: Vec<u64>,
     /// Age of the oldest unanswered client request.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_wait_seconds: u32,

@@ -11,6 +11,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
 use crate::observed::{LOST_AFTER, Observations};
+use crate::offline_use::{self, OfflineUse};
 use crate::placement::failed_pools;
 use crate::{drbd_device, recovery};
 
@@ -23,6 +24,9 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     );
     details.open_on = drbd_device::nodes_with_use(row, DeviceUse::Open, observed);
     details.idle_on = drbd_device::nodes_with_use(row, DeviceUse::Idle, observed);
+    details.offline_running = offline_use::nodes(row, &[OfflineUse::Running, OfflineUse::Writing], observed);
+    details.offline_writing = offline_use::nodes(row, &[OfflineUse::Writing], observed);
+    details.offline_unused = offline_use::nodes(row, &[OfflineUse::Unused], observed);
     let is_growing = |node: &&String| {
         let engine = observed
             .node(node)

@@ -117,6 +117,16 @@ pub struct VolumeDetails {
     /// The attached, online nodes on which the device is not open. The use on a node in neither list is unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub idle_on: Vec<String>,
+    /// The attached, offline nodes whose engine still runs, and whose device may be open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_running: Vec<String>,
+    /// The nodes of `offline_running` from which the replicas have received a write in the last 30 s.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_writing: Vec<String>,
+    /// The attached, offline nodes that do not use the volume: the engine is gone or cut off, or the device was
+    /// idle and nothing is written. The use on a node in none of these lists is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_unused: Vec<String>,
     /// The attached, online nodes on which the device has yet to grow to the volume's size.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growing_on: Vec<String>,
@@ -141,6 +151,9 @@ impl VolumeDetails {
             wrapped_key,
             open_on: Vec::new(),
             idle_on: Vec::new(),
+            offline_running: Vec::new(),
+            offline_writing: Vec::new(),
+            offline_unused: Vec::new(),
             growing_on: Vec::new(),
             retired: false,
             protected: false,

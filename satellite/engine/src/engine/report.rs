@@ -113,6 +113,7 @@ impl EventLoop {
             resync_delays: self.engine.resync_delays(now),
             lost_offsets,
             disputed_offset,
+            disconnected_secondaries: self.forwarding.disconnected(),
             io_wait_seconds: u32::try_from(self.engine.longest_wait(now).as_secs()).unwrap_or(u32::MAX),
             heartbeat: if self.config.features.contains(Features::HEARTBEAT) {
                 now.0.as_secs() / HEARTBEAT.as_secs()

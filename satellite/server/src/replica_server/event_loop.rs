@@ -355,6 +355,12 @@ impl Loop<'_> {
         let mut effects = Effects::default();
         let mut tokens = ForReplica(&mut self.pending, key);
         let time = now();
+        let request = match &event {
+            Event::Open { header, .. } | Event::Request { header, .. } => Some(header.kind),
+            _ => None,
+        };
+        self.due
+            .extend(served.activity.advance(time, request).map(|due| (due, key)));
         served.step(
             time,
             event,

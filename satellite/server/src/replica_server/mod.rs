@@ -12,6 +12,7 @@ mod checksums;
 mod connections;
 mod copy_on_write;
 mod digests;
+mod engine_activity;
 mod event_loop;
 mod file_check;
 mod free_space;
@@ -51,6 +52,7 @@ use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use thiserror::Error;
 
+pub use self::engine_activity::EngineActivity;
 use self::shared::{Shared, lock};
 
 /// Upper limit for the number of data threads.
@@ -102,6 +104,8 @@ pub struct ReplicaReport {
     pub checksums: Option<ChecksumStatus>,
     /// Why checksums cannot be turned on; empty if they can.
     pub checksum_error: String,
+    /// The recent requests, while the replica is being served.
+    pub engine_activity: Option<EngineActivity>,
 }
 
 impl ReplicaReport {
@@ -111,6 +115,7 @@ impl ReplicaReport {
         Self {
             restore_progress: None,
             checksums: None,
+            engine_activity: None,
             cow_progress: self
                 .cow_progress
                 .keys()

@@ -8,7 +8,7 @@ use stor_replication::ids::{Epoch, Milestone, View};
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
 use super::shared::lock;
-use super::{ReplicaReport, ReplicaState, SuperblockInfo};
+use super::{EngineActivity, ReplicaReport, ReplicaState, SuperblockInfo};
 
 impl Loop<'_> {
     /// Publishes the state of the replicas that have changed.
@@ -113,6 +113,10 @@ fn report(key: Key, slot: &Slot, last_error: Option<&ReplicaState>) -> ReplicaRe
         checksum_error: checksums
             .map(|checksums| checksums.error.clone())
             .unwrap_or_default(),
+        engine_activity: match slot {
+            Slot::Served(served) => Some(served.activity.current),
+            Slot::Opening(_) | Slot::Failed { .. } => None,
+        },
         repaired_at: match slot {
             Slot::Served(served) => served.opened_at,
             Slot::Opening(_) | Slot::Failed { .. } => 0,
@@ -137,7 +141,7 @@ fn superblock_info(slot: &Slot) -> Option<SuperblockInfo> {
 }
 
 /// The report fields that a step can change, limited to those that are cheap to copy.
-pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, bool, u64) {
+pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, bool, u64, EngineActivity) {
     let superblock = served.core().superblock();
     (
         superblock.view,
@@ -145,5 +149,6 @@ pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, bool, u64) {
         superblock.in_sync.len(),
         superblock.failed,
         served.core().size(),
+        served.activity.current,
     )
 }

@@ -5,7 +5,7 @@ use stor_replication::checksum::Mode;
 use stor_replication::ids::VolumeId;
 use stor_replication::metadata_format::Superblock;
 use stor_replication::range::SECTOR;
-use stor_satellite_server::replica_server::{ReplicaReport, ReplicaState, SuperblockInfo};
+use stor_satellite_server::replica_server::{EngineActivity, ReplicaReport, ReplicaState, SuperblockInfo};
 use stor_satellite_storage::pool::backing::replica_keys;
 use stor_satellite_storage::pool::orphans::Orphan;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotPresence, SnapshotReplicaKey};
@@ -213,6 +213,7 @@ impl Storage {
                 repaired: checksums.repaired,
                 last_error_offset: checksums.last_error_offset,
             });
+            status.set_engine_activity(engine_activity(report.engine_activity));
             status.stored_epoch = report.stored.epoch.0;
             status.stored_config = report.stored.config.0;
             if let Some(about) = &report.superblock {
@@ -440,4 +441,13 @@ fn unknown_replica_status(
         }
     }
     status
+}
+
+fn engine_activity(activity: Option<EngineActivity>) -> proto::EngineActivity {
+    match activity {
+        None => proto::EngineActivity::Unspecified,
+        Some(EngineActivity::Silent) => proto::EngineActivity::Silent,
+        Some(EngineActivity::Running) => proto::EngineActivity::Running,
+        Some(EngineActivity::Writing) => proto::EngineActivity::Writing,
+    }
 }

@@ -87,6 +87,9 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .map(|report| report.lost_offsets.clone())
             .unwrap_or_default(),
         disputed_offset: report.and_then(|report| report.disputed_offset),
+        disconnected_secondaries: report
+            .map(|report| report.disconnected_secondaries.clone())
+            .unwrap_or_default(),
         supports_checksums: running.is_some_and(|running| running.features.contains(Features::CHECKSUMS)),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
         unresponsive: (task.running.as_ref())

@@ -87,6 +87,15 @@ impl ForwardingServer {
         self.secondaries.contains_key(&attachment)
     }
 
+    /// The attachment numbers of the secondaries without a route.
+    pub(in crate::engine) fn disconnected(&self) -> Vec<u64> {
+        let found = self
+            .secondaries
+            .iter()
+            .filter(|(_, secondary)| secondary.route().is_none());
+        found.map(|(attachment, _)| *attachment).collect()
+    }
+
     /// Returns the secondary that is connected through this route, with its attachment number.
     fn secondary_at(&mut self, route: Route) -> Option<(u64, &mut Secondary)> {
         let mut secondaries = self.secondaries.iter_mut();

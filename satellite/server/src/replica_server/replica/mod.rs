@@ -23,6 +23,7 @@ use stor_satellite_storage::pool::registered::RegisteredData;
 use self::completion::Batch;
 use super::ReplicaSpec;
 use super::checksums::Checksums;
+use super::engine_activity::ActivityTracker;
 use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
 use crate::copy_on_write::CowSnapshots;
@@ -101,6 +102,7 @@ pub(super) struct Served {
     pub(super) growing: bool,
     /// The error of the last attempt to grow the replica; empty if it did not fail.
     pub(super) grow_error: String,
+    pub(super) activity: ActivityTracker,
     /// A description of the metadata corruption found at open; empty if there was none.
     pub(super) repair: String,
     /// The time at which the replica was opened, in seconds since the Unix epoch.
@@ -177,6 +179,7 @@ impl Served {
             pre_sync: CloneState::new(pre_sync),
             growing: false,
             grow_error: String::new(),
+            activity: ActivityTracker::default(),
             repair: String::new(),
             opened_at: Seconds::now().0,
             failures: LogLimiter::default(),
