@@ -143,6 +143,8 @@ struct NodeArgs {
     /// synced is lost.
     #[arg(long, env = "STOR_UNMOUNT_SECONDS", value_name = "N", default_value_t = 300, value_parser = duration::seconds)]
     unmount_seconds: u64,
+    #[command(flatten)]
+    trim: node::TrimSettings,
     /// Zone of this node, to be reported to Kubernetes by the driver.
     #[arg(long, env = "STOR_ZONE", value_name = "NAME", default_value = "")]
     zone: String,
@@ -240,7 +242,8 @@ fn run(command: Command) -> anyhow::Result<()> {
                     volumes: args.max_volumes,
                     unmount: Duration::from_secs(args.unmount_seconds),
                 };
-                let node = node::Node::new(&args.satellite, limits, args.zone);
+                let node = node::Node::new(&args.satellite, limits, args.zone)
+                    .with_trimming(args.trim, &args.common.socket.endpoint);
                 serve::node(&args.common.socket.endpoint, &args.common.driver, node).await
             }
             Command::Probe(socket) => probe::run(&socket.endpoint, probe::PROBE_TIMEOUT).await,
