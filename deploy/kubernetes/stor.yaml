@@ -417,6 +417,8 @@ spec:
             - {name: STOR_SATELLITE, value: /var/lib/kubelet/plugins/csi.stor.dev/satellite/local.sock}
             - {name: STOR_MAX_VOLUMES, value: "0"}
             - {name: STOR_UNMOUNT_SECONDS, value: "300"}
+            - {name: STOR_TRIM_INTERVAL, value: "7d"}
+            - {name: STOR_TRIM_RATE, value: "128Mi"}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20

@@ -58,6 +58,10 @@ node:
   # Seconds that a terminating pod waits for an unresponsive volume. After that, data that the pod has not
   # synced is lost.
   unmountSeconds: 300
+  # Time between two trims of a mounted volume, which free the space of deleted files. 0 turns trimming off.
+  trimInterval: 7d
+  # Maximum size of the file system range that a node trims per second.
+  trimRate: 128Mi
   # Control group (cgroup) in which engines outlive the pod. Set it to "" if the nodes use cgroup v1. On such
   # nodes, stop using the volumes before you restart the pod.
   controlGroup: /sys/fs/cgroup/stor
@@ -110,6 +114,8 @@ snapshots:
   enabled: true
   always: false
   class: stor
+  # Freeze the file system for the snapshots and backups of the chart's classes.
+  freeze: false
   # VolumeGroupSnapshots. They need the CRDs of external-snapshotter 8.6, and must also be enabled in the
   # snapshot controller.
   groups: false

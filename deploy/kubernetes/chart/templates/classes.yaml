@@ -39,6 +39,9 @@ metadata:
   labels: {{- include "stor.labels" . | nindent 4 }}
 driver: {{ .Values.driver }}
 deletionPolicy: Delete
+{{- if .Values.snapshots.freeze }}
+parameters: {freeze: "true"}
+{{- end }}
 {{- if .Values.snapshots.groups }}
 ---
 apiVersion: groupsnapshot.storage.k8s.io/v1beta2
@@ -48,6 +51,9 @@ metadata:
   labels: {{- include "stor.labels" . | nindent 4 }}
 driver: {{ .Values.driver }}
 deletionPolicy: Delete
+{{- if .Values.snapshots.freeze }}
+parameters: {freeze: "true"}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- $backups := .Values.backups | default dict }}
@@ -65,4 +71,7 @@ driver: {{ .Values.driver }}
 deletionPolicy: {{ $backups.deletionPolicy | default "Delete" }}
 parameters:
   remote: {{ $backups.remote | quote }}
+  {{- if .Values.snapshots.freeze }}
+  freeze: "true"
+  {{- end }}
 {{- end }}
