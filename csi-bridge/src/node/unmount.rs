@@ -293,3 +293,34 @@ fn flush_if_last_mount(path: &Path) {
         tracing::warn!(path = %path.display(), %error, "cannot flush all written data to the volume");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unmount_revokes_a_lease_and_outlasts_a_hung_holder() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        let unmounts = Unmounts::new(Satellite::new(&path.join("local.sock")), Duration::ZERO);
+        for hangs in [false, true] {
+            if let Err(error) =
+                rustix::mount::mount("none", path, "tmpfs", rustix::mount::MountFlags::empty(), None)
+            {
+                return stor_test_support::skipped("leases", format_args!("mounting a file system: {error}"));
+            }
+            let held = (std::fs::File::open(path).unwrap(), unmounts.lease(path).unwrap());
+            assert!(unmounts.lease(path).is_none());
+            let holder = async {
+                held.1.revoked().await;
+                hangs.then_some(held)
+            };
+            let (unmounted, _held) = tokio::join!(
+                unmounts.unmount("a", path, Instant::now() + Duration::from_mins(1)),
+                holder
+            );
+            unmounted.unwrap();
+            assert_eq!(at(path).unwrap(), None);
+        }
+    }
+}

@@ -60,6 +60,8 @@ pub struct Settings {
     pub zone: Option<&'static str>,
     /// `cutOffSeconds`.
     pub cut_off_seconds: Option<u32>,
+    /// `node.trimInterval`.
+    pub trim_interval: Option<&'static str>,
 }
 
 /// A Kubernetes node: its satellite and the driver's node plugin.
@@ -175,6 +177,9 @@ impl<'a> Kubernetes<'a> {
             ("--unmount-seconds", &2),
             ("--max-volumes", &MAX_VOLUMES),
         ]));
+        if let Some(interval) = self.settings.trim_interval {
+            arguments.extend(flag_args(&[("--trim-interval", &interval)]));
+        }
         if let Some(zone) = self.settings.zone {
             arguments.extend(flag_args(&[("--zone", &zone)]));
         }

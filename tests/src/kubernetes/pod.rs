@@ -44,7 +44,11 @@ impl Pod<'_> {
 
     /// Stages the volume on the node. Like the kubelet, creates the staging directory first.
     pub fn stage(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(&self.staging)?;
+        match fs::create_dir_all(&self.staging) {
+            // The mount of a dead file system exists, but is not recognised as a directory.
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            created => created?,
+        }
         let request = self.stage_request();
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_stage_volume(request.clone()).await;

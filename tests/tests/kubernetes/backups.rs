@@ -254,7 +254,7 @@ fn create_schedule(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn create_remote(cluster: &Cluster, name: &str, dir: &Path) -> anyhow::Result<()> {
+pub(super) fn create_remote(cluster: &Cluster, name: &str, dir: &Path) -> anyhow::Result<()> {
     let mut spec = RemoteSpec::default();
     name.clone_into(&mut spec.name);
     spec.url = format!("file://{}", dir.display());

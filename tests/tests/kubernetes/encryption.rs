@@ -19,7 +19,7 @@ fn secret(entry: &str, value: &str) -> HashMap<String, String> {
     HashMap::from([(entry.to_owned(), value.to_owned())])
 }
 
-fn request(name: &str, encrypted: bool, source: Option<Source>) -> csi::CreateVolumeRequest {
+pub(super) fn request(name: &str, encrypted: bool, source: Option<Source>) -> csi::CreateVolumeRequest {
     let mut request = Kubernetes::request(name, 16 << 20, Access::files("ext4"));
     request.volume_content_source = source.map(|source| csi::VolumeContentSource { r#type: Some(source) });
     if encrypted {
@@ -55,7 +55,7 @@ fn stage(pod: &Pod<'_>, secrets: HashMap<String, String>) -> anyhow::Result<Resu
         .map(drop))
 }
 
-fn start_pod<'a>(claim: &'a Claim<'a>) -> anyhow::Result<Pod<'a>> {
+pub(super) fn start_pod<'a>(claim: &'a Claim<'a>) -> anyhow::Result<Pod<'a>> {
     claim.attach(0, false)?;
     let pod = claim.pending_pod(0, "app")?;
     expect_error(

@@ -18,6 +18,7 @@ mod failed_create;
 mod file_systems;
 mod kubelet;
 mod liveness;
+mod mounted;
 mod node_lifecycle;
 mod outages;
 mod placement;

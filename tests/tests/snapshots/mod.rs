@@ -16,6 +16,7 @@ mod crashes;
 pub(crate) mod damage;
 mod every_step;
 mod files;
+mod freeze;
 mod rebuild;
 mod restore_placement;
 mod restored;

@@ -101,6 +101,8 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             cluster.wait_healthy()
         };
         cluster.install_this_build()?;
+        let freeze = format!("snapshot create {name} --freeze");
+        ensure!(storctl(cluster, &freeze, 2)?.contains("freeze"));
 
         restart("c1")?;
         storctl(cluster, "controller transfer-leader c1", 0)?;
@@ -113,6 +115,8 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
         if !can_upgrade_engines {
             ensure!(storctl(cluster, "engine upgrade", 4)?.contains("until every controller is upgraded"));
         }
+        let schedule = format!("schedule create daily --cron @daily --keep 1 --volume {name} --freeze");
+        ensure!(storctl(cluster, &schedule, 4)?.contains("until every controller is upgraded"));
         CONTROLLERS.into_iter().skip(1).try_for_each(restart)?;
         wait_skew(cluster, satellite_skew.as_slice())?;
 
@@ -120,6 +124,7 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
         if !can_upgrade_engines {
             ensure!(storctl(cluster, "engine upgrade", 0)?.contains("the satellite of node k1 is too old"));
         }
+        ensure!(storctl(cluster, &freeze, 4)?.contains("too old to freeze"));
         restart(CLIENT)?;
         wait_skew(cluster, &["ENGINES_OUTDATED"])?;
         ensure!(
