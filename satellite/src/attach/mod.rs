@@ -92,6 +92,15 @@ enum Wanted {
     Nothing,
 }
 
+impl Wanted {
+    /// Whether a halt ends the attachment, so that a secondary is promoted instead of waiting for this node. Only
+    /// LINSTOR's clients ask for the device again before they use it.
+    fn yields_at_halt(&self) -> bool {
+        matches!(self, Self::Engine(engine)
+            if engine.drbd_name.is_some() && !engine.forwards && !engine.secondaries.is_empty())
+    }
+}
+
 #[derive(Debug)]
 struct Volume {
     wanted: watch::Sender<Wanted>,
@@ -257,14 +266,17 @@ impl Volumes {
     }
 
     /// Stops the node's engines gracefully: removes the devices, then drains and flushes. The volumes stay
-    /// attached. A device that is in use keeps its engine, and its users wait until the node is started
-    /// again. Not cancel-safe: call it only during shutdown.
+    /// attached, unless a secondary takes over. A device that is in use keeps its engine, and its users wait until
+    /// the node is started again. Not cancel-safe: call it only during shutdown.
     pub async fn halt(&mut self) {
         self.halt.send_replace(true);
         let deadline = Instant::now() + HALT_DEADLINE;
         loop {
+            // A task reports nothing once the catalogue has confirmed its detach.
+            let is_yielding =
+                |volume: &Volume| volume.wanted.borrow().yields_at_halt() && volume.status.borrow().is_some();
             match process::running(&self.context.paths) {
-                Ok(running) if running.is_empty() => return,
+                Ok(running) if running.is_empty() && !self.tasks.values().any(is_yielding) => return,
                 Ok(running) if Instant::now() >= deadline => {
                     for (volume, process) in running {
                         let reason = self.reason(volume);

@@ -69,6 +69,9 @@ impl VolumeTask {
             Wanted::Unknown => Goal::Unknown,
             Wanted::Nothing => Goal::Nothing,
             Wanted::Engine(engine) if engine.stop => Goal::Stop(access(engine)),
+            wanted @ Wanted::Engine(engine) if *self.halt.borrow() && wanted.yields_at_halt() => {
+                Goal::Stop(access(engine))
+            }
             Wanted::Engine(_) if *self.halt.borrow() => Goal::Halt,
             Wanted::Engine(engine) => Goal::Serve(access(engine)),
         }
