@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use stor_catalogue::audit::DENIED_REQUEST;
-use stor_catalogue::command::{By, Detach, Note};
+use stor_catalogue::command::{By, Note};
 use stor_catalogue::{Action, Reply};
 
 use super::{Cluster, ClusterError, ReadView};
@@ -46,20 +46,7 @@ impl Context {
 
     /// Proposes a change on behalf of the principal. Cancel-safe, but the change may still be applied.
     pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, ClusterError>> {
-        let detached = match action {
-            Action::Detach(Detach { volume, .. }) => Some(volume),
-            _ => None,
-        };
-        Box::pin(async move {
-            let reply = self
-                .cluster
-                .propose_by(Some(self.principal.clone()), action)
-                .await?;
-            if let Some(volume) = detached.filter(|_| reply.is_ok()) {
-                self.cluster.user_detaches.record(volume);
-            }
-            Ok(reply)
-        })
+        Box::pin(self.cluster.propose_by(Some(self.principal.clone()), action))
     }
 
     /// Records an operation that does not change the catalogue in the audit log. Call it before the

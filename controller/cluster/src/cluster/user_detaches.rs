@@ -1,27 +1,28 @@
-//! The volumes whose primary a user has detached since the last reconciliation pass.
+//! The detaches that users have requested since the last pass of the switchovers.
 //!
-//! If the leader is already detaching that primary, the user's request changes no row. The reconciler must still
-//! learn of it, or it would attach the node again.
+//! During a switchover the old primary is already detaching or detached, so a user's request changes no row. The
+//! leader must still learn of it, or it would attach the node again.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use stor_replication::ids::VolumeId;
+use tokio::sync::{Mutex, MutexGuard};
 
-/// Has at most one entry for each volume, and every pass empties it.
+/// Volumes, each with the name of a node.
+type Detaches = BTreeSet<(VolumeId, String)>;
+
+/// Every pass empties it.
 #[derive(Debug, Default)]
-pub(crate) struct UserDetaches(Mutex<BTreeSet<VolumeId>>);
+pub(crate) struct UserDetaches(Mutex<Detaches>);
 
 impl UserDetaches {
-    pub(super) fn record(&self, volume: VolumeId) {
-        self.lock().insert(volume);
+    /// When this returns, a switchover has either attached the node again or never will. Cancel-safe.
+    pub(crate) async fn record(&self, volume: VolumeId, node: &str) {
+        self.lock().await.insert((volume, node.to_owned()));
     }
 
-    pub(crate) fn take(&self) -> BTreeSet<VolumeId> {
-        std::mem::take(&mut self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// A pass holds the lock until its attaches are applied. Cancel-safe.
+    pub(crate) async fn lock(&self) -> MutexGuard<'_, Detaches> {
+        self.0.lock().await
     }
 }

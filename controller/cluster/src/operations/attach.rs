@@ -11,7 +11,7 @@ use stor_catalogue::command::{Attach, ChangeSecondary, Detach, Purpose, Secondar
 use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::row::{Node, Volume, VolumePhase};
 use stor_catalogue::{Action, Kind, Outcome, Rejected, load};
-use stor_decisions::{recovery, status};
+use stor_decisions::{drbd_device, recovery, status};
 use stor_proto::Features;
 use stor_replication::volume_row::Rejection;
 use tokio::time::{Instant, timeout_at};
@@ -93,6 +93,10 @@ pub fn attach<'a>(
 /// Starts to detach a volume from a node. With `force`, the engine is fenced instead of being asked to stop.
 pub fn detach<'a>(ctx: &'a Context, name: &'a str, node: &'a str, options: Options) -> Running<'a> {
     Box::pin(async move {
+        if !options.dry_run {
+            let row = require_volume(&mut ctx.read_view().await?, name).await?;
+            keep_detached(ctx, &row, node).await;
+        }
         for _ in 0..MAX_ATTEMPTS {
             let mut view = ctx.read_view().await?;
             let row = require_volume(&mut view, name).await?;
@@ -108,11 +112,22 @@ pub fn detach<'a>(ctx: &'a Context, name: &'a str, node: &'a str, options: Optio
             drop(view);
             match ctx.propose(action).await? {
                 Err(rejected) if has_view_changed(&rejected) => {}
-                reply => return Ok(Done::Applied(reply?)),
+                reply => {
+                    // A switchover may have begun during this request.
+                    keep_detached(ctx, &row, node).await;
+                    return Ok(Done::Applied(reply?));
+                }
             }
         }
         Err(contended(name))
     })
+}
+
+/// Keeps a switchover in progress from attaching `node` again.
+async fn keep_detached(ctx: &Context, row: &Volume, node: &str) {
+    if drbd_device::name(row).is_some() {
+        ctx.cluster().user_detaches.record(row.row.volume, node).await;
+    }
 }
 
 /// Returns a user's attachment of the volume on `node`, or fails with a not-found error.

@@ -4,7 +4,8 @@
 //! fails. The leader therefore detaches it, lets [`super::multi_attach`] promote an open secondary, and attaches
 //! the old node again so that it keeps a device. Only volumes with a DRBD name take part.
 //!
-//! The reports select the volumes, so a pass reads no row unless a secondary is open while a primary is idle.
+//! The reports select the volumes, so a pass reads no row unless a secondary is open while its primary is idle or
+//! offline.
 //! The state is in memory only: after a leader change the delay starts again, and an old primary stays detached.
 
 #[cfg(test)]
@@ -15,11 +16,13 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use stor_catalogue::command::{Attach, Detach, Purpose};
 use stor_catalogue::row::{Attachment, Volume, VolumePhase};
 use stor_catalogue::{Action, load};
 use stor_decisions::drbd_device::{self, current_use, last_use};
 use stor_decisions::observed::{NodeReport, Observations};
+use stor_decisions::offline_use::{self, OfflineUse};
 use stor_proto::satellite::DeviceUse;
 use stor_replication::ids::{Epoch, VolumeId};
 
@@ -72,8 +75,8 @@ impl Task for Switchovers {
 impl Switchovers {
     /// Returns the commands for one pass.
     async fn reconcile(&mut self, cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
-        // This precedes the read, so that a user's detach either shows in the row or is found by the next pass.
-        self.cancel(&cluster.user_detaches.take());
+        let mut detaches = cluster.user_detaches.lock().await;
+        self.cancel(take(&mut *detaches));
         let observed = cluster.observed.snapshot();
         let candidates = ids(self.candidates(&observed));
         let volumes = if candidates.is_empty() {
@@ -81,30 +84,44 @@ impl Switchovers {
         } else {
             load::volumes(cluster.local_read_view().await?.rows(), &candidates).await?
         };
-        Ok(self.decide(&volumes, &observed, cluster.time_as_leader(), Instant::now()))
+        let mut actions = self.decide(&volumes, &observed, cluster.time_as_leader(), Instant::now());
+        // The driver would propose these without the lock, when a user's detach may have found nothing to do.
+        let attaches: Vec<_> = actions
+            .extract_if(.., |action| matches!(action, Action::Attach(_)))
+            .collect();
+        for reply in join_all(attaches.into_iter().map(|attach| cluster.propose(attach))).await {
+            if let Err(rejected) = reply? {
+                tracing::debug!(%rejected, "an old primary stays detached");
+            }
+        }
+        Ok(actions)
     }
 
-    /// Leaves the old primaries of these volumes detached.
-    fn cancel(&mut self, volumes: &BTreeSet<VolumeId>) {
-        self.old_primaries.retain(|volume, _| !volumes.contains(volume));
+    /// Leaves these nodes detached, if they are old primaries.
+    fn cancel(&mut self, detaches: BTreeSet<(VolumeId, String)>) {
+        for (volume, node) in detaches {
+            if self
+                .old_primaries
+                .get(&volume)
+                .is_some_and(|old| old.node == node)
+            {
+                self.old_primaries.remove(&volume);
+            }
+        }
     }
 
     /// The volumes whose rows [`Self::decide`] needs.
     fn candidates(&self, observed: &Observations) -> BTreeSet<VolumeId> {
-        let online = observed.nodes().filter(|(node, _)| observed.online(node));
-        let open = online.flat_map(|(_, report)| report.open_secondaries.iter());
-        let is_idle_primary = |report: &NodeReport, volume| {
+        let online = || observed.nodes().filter(|(node, _)| observed.online(node));
+        let open = online().flat_map(|(_, report)| report.open_secondaries.iter());
+        let is_busy_primary = |report: &NodeReport, volume| {
             let engine = report.engines.get(volume);
-            engine.is_some_and(|engine| engine.attachment == 0 && engine.device_use() == DeviceUse::Idle)
+            engine.is_some_and(|engine| engine.attachment == 0 && engine.device_use() != DeviceUse::Idle)
         };
-        open.filter(|volume| {
-            observed
-                .nodes()
-                .any(|(_, report)| is_idle_primary(report, *volume))
-        })
-        .chain(self.old_primaries.keys())
-        .copied()
-        .collect()
+        open.filter(|volume| !online().any(|(_, report)| is_busy_primary(report, *volume)))
+            .chain(self.old_primaries.keys())
+            .copied()
+            .collect()
     }
 
     /// Decides without I/O. All state of a volume that is not in `volumes` is dropped.
@@ -180,11 +197,12 @@ fn takes_part(volume: &Volume) -> bool {
     volume.phase == VolumePhase::Available && !volume.unverified && drbd_device::name(volume).is_some()
 }
 
-/// The primary, if it is not detaching and its device was idle in its last report.
+/// The primary, if it is not detaching, and its device was idle in its last report or its engine is gone.
 fn idle_primary<'a>(volume: &'a Volume, observed: &Observations) -> Option<(&'a str, &'a Attachment)> {
     let (node, attachment) = volume.row.owner.as_deref().zip(volume.attachment.as_ref())?;
-    (!attachment.detaching && last_use(volume, node, observed) == DeviceUse::Idle)
-        .then_some((node, attachment))
+    let is_idle = last_use(volume, node, observed) == DeviceUse::Idle
+        || offline_use::of(volume, node, observed) == Some(OfflineUse::Unused);
+    (!attachment.detaching && is_idle).then_some((node, attachment))
 }
 
 impl OldPrimary {

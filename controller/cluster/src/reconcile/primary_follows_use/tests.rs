@@ -4,7 +4,7 @@ use DeviceUse::{Idle, Open, Unspecified};
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
 use stor_catalogue::command::{ChangeSecondary, Detach, SecondaryChange};
 use stor_catalogue::row::FencedAttachment;
-use stor_proto::satellite::{EngineStatus, Status, StatusDelta, StatusKey};
+use stor_proto::satellite::{EngineActivity, EngineStatus, ReplicaStatus, Status, StatusDelta, StatusKey};
 
 use super::super::multi_attach;
 use super::super::tests::SECOND;
@@ -68,6 +68,23 @@ impl Scene {
             let report = NodeReport::new(status, self.now, String::new());
             self.reports.insert(node.into(), Arc::new(report));
         }
+    }
+
+    /// Sets what the in-sync replica hears from the primary.
+    fn hear(&mut self, activity: EngineActivity) {
+        let replica = ReplicaStatus {
+            volume_id: self.volume.row.volume.to_string(),
+            engine_activity: activity.into(),
+            ..ReplicaStatus::default()
+        };
+        let status = Status {
+            replicas: vec![replica],
+            ..Status::default()
+        };
+        self.reports.insert(
+            "s1".into(),
+            Arc::new(NodeReport::new(status, self.now, String::new())),
+        );
     }
 
     fn observed(&self) -> Observations {
@@ -243,7 +260,7 @@ fn intent_to_attach_again_is_dropped() {
     let reasons: [fn(&mut Scene); 7] = [
         |scene| scene.now += REATTACH_TIMEOUT,
         |scene| scene.silent.push("k1"),
-        |scene| scene.state.cancel(&[volume().row.volume].into()),
+        |scene| scene.state.cancel([(volume().row.volume, "k1".into())].into()),
         |scene| scene.volume.secondaries.clear(),
         |scene| {
             scene.release();
@@ -289,4 +306,29 @@ fn lost_primary_is_detached_only_if_it_was_idle() {
     let mut scene = lost([Idle, Idle, Open]);
     scene.reports.remove("k1");
     assert_eq!(scene.run(60), None, "a new leader has no report");
+}
+
+#[test]
+fn lost_primary_that_was_open_is_detached_only_if_its_engine_is_silent() {
+    let mut scene = Scene::new([Open, Open, Idle]);
+    scene.silent.push("k1");
+    for (activity, expected) in [
+        (EngineActivity::Unspecified, None),
+        (EngineActivity::Writing, Some(OfflineUse::Writing)),
+        (EngineActivity::Running, Some(OfflineUse::Running)),
+    ] {
+        scene.hear(activity);
+        assert_eq!(scene.run(60), None, "{activity:?}");
+        assert_eq!(offline_use::of(&scene.volume, "k1", &scene.observed()), expected);
+    }
+    scene.hear(EngineActivity::Silent);
+    assert_eq!(scene.run(1), Some((0, detach())));
+}
+
+#[test]
+fn detach_of_another_node_does_not_keep_the_old_primary_detached() {
+    let mut scene = Scene::detaching();
+    scene.state.cancel([(volume().row.volume, "k2".into())].into());
+    scene.promote("k3");
+    assert!(matches!(&scene.run(1).unwrap().1[..], [Action::Attach(_)]));
 }
