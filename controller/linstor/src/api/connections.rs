@@ -11,7 +11,7 @@ use crate::model::controller::{CONTROLLER, ControllerRecord};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::inventory::Inventory;
 use crate::model::node::Node;
-use crate::operations::devices::enforce_single_writer;
+use crate::operations::release::enforce_single_writer;
 use crate::properties::{Change, Properties, TWO_PRIMARIES};
 use crate::reply::{Object, Reply, Result};
 

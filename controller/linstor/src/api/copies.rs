@@ -22,7 +22,7 @@ use crate::operations::deletion::release_for_discard;
 use crate::operations::devices::provide;
 use crate::operations::placement::{Target, prepare_volume, wait_until_created};
 use crate::properties::Change;
-use crate::reply::{Code, Error, Object, Reply, Result};
+use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 /// Time for which a request waits for its clone. Afterwards the client polls the status.
 const CLONE_WAIT: Duration = Duration::from_secs(20);
@@ -124,12 +124,13 @@ pub(super) async fn roll_back(client: &Client, name: &str, snapshot: &str) -> Re
     let mut entries = vec![Object::Resource.modified(definition.name())];
     for node in &nodes {
         let provided = async {
-            provide(
-                client,
-                &Definition::get(client, name).await?,
-                &Node::get(client, node).await?,
-            )
-            .await
+            let node = Node::get(client, node).await?;
+            if !node.is_online() {
+                return Ok(vec![
+                    Entry::not_connected(node.name()).details("It no longer has the device."),
+                ]);
+            }
+            provide(client, &Definition::get(client, name).await?, &node).await
         };
         entries.extend(provided.await.unwrap_or_else(|error| vec![error.into_warning()]));
     }

@@ -12,8 +12,8 @@ use crate::model::filter::{Filter, check_layers};
 use crate::model::group::{DEFAULT_GROUP, Group};
 use crate::model::uuid;
 use crate::operations::deletion::delete_definition;
-use crate::operations::devices::enforce_single_writer;
 use crate::operations::placement::{Target, place};
+use crate::operations::release::enforce_single_writer;
 use crate::properties::{Change, Initial, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 

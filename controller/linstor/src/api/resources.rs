@@ -15,8 +15,9 @@ use crate::model::node::Node;
 use crate::model::pool;
 use crate::model::resource::Resource;
 use crate::operations::deletion::{delete_volume, remove_replica};
-use crate::operations::devices::{Offline, provide, release};
+use crate::operations::devices::provide;
 use crate::operations::placement::{Target, place, wait_until_created};
+use crate::operations::release::{Fence, remove_devices};
 use crate::properties::{Change, Initial, POOL};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
@@ -206,13 +207,7 @@ pub(super) async fn activate(client: &Client, name: &str, node: &str) -> Result<
 pub(super) async fn deactivate(client: &Client, name: &str, node: &str) -> Result<Reply> {
     let definition = Definition::get(client, name).await?;
     let key = Resource::get(&definition, node)?.node;
-    release(
-        client,
-        &definition,
-        |attachment| attachment.node == key,
-        Offline::Fence,
-    )
-    .await?;
+    remove_devices(client, &definition, Some(key), Fence::Always).await?;
     Ok(Reply::ok([Object::Resource.modified(definition.name()).on(node)]))
 }
 
@@ -357,14 +352,8 @@ pub(super) async fn delete(client: &Client, name: &str, node: &str) -> Result<Re
             .await?;
     }
     // Clients delete a diskless resource to detach it, and must be able to do so from a dead node.
-    let offline = resource.replica.map_or(Offline::Fence, |_| Offline::Refuse);
-    release(
-        client,
-        definition,
-        |attachment| attachment.node == resource.node,
-        offline,
-    )
-    .await?;
+    let fence = resource.replica.map_or(Fence::Always, |_| Fence::IfUnused);
+    remove_devices(client, definition, Some(resource.node), fence).await?;
     let pending = match resource.replica {
         Some(replica) => remove_replica(client, definition, replica).await?,
         None => None,

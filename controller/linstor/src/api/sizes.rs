@@ -19,6 +19,8 @@ use crate::reply::{Reply, Result};
 /// The usable pools for a filter, those with the most room first.
 struct Selection<'a> {
     pools: Vec<&'a Pool>,
+    /// The matching pools of offline nodes. They hold data, but take no new volume.
+    offline: Vec<&'a Pool>,
     replicas: usize,
 }
 
@@ -30,15 +32,21 @@ impl<'a> Selection<'a> {
         let nodes = nodes.collect::<Result<Vec<_>>>()?;
         let tags = group.class.iter().flat_map(|class| &class.spec.tags);
         let is_usable = |Pool { native, .. }: &&Pool| {
-            native.state == PoolState::Ready
+            matches!(native.state, PoolState::Ready | PoolState::Offline)
                 && rules.pool.as_ref().is_none_or(|pool| *pool == native.name)
                 && (nodes.is_empty() || nodes.contains(&native.node))
                 && tags.clone().all(|tag| native.tags.contains(tag))
         };
-        let mut pools: Vec<&Pool> = inventory.pools.values().filter(is_usable).collect();
+        let matching = inventory.pools.values().filter(is_usable);
+        let (mut pools, offline): (Vec<&Pool>, _) =
+            matching.partition(|pool| pool.native.state == PoolState::Ready);
         pools.sort_by_key(|pool| Reverse(pool.native.room_bytes));
         let replicas = usize::from(rules.replicas).max(1);
-        Ok(Self { pools, replicas })
+        Ok(Self {
+            pools,
+            offline,
+            replicas,
+        })
     }
 
     /// The pools that could hold the largest volume, and its size in KiB. `None` if there are too few nodes.
@@ -56,11 +64,18 @@ impl<'a> Selection<'a> {
 
     /// The KiB of data that fit if each byte is stored on several nodes. Pools on one file system count once.
     fn replicated_kib(&self, bytes: fn(&Pool) -> u64) -> u64 {
+        // A new leader knows no size of an offline pool. Counting it as 0 could make the whole group look empty.
+        let estimate = self.pools.iter().copied().map(bytes).min().unwrap_or(0);
         let (mut seen, mut by_node) = (BTreeSet::new(), BTreeMap::new());
-        for pool in &self.pools {
+        for pool in self.pools.iter().chain(&self.offline) {
             let native = &pool.native;
             if native.filesystem.is_empty() || seen.insert((&native.node, &native.filesystem)) {
-                *by_node.entry(&native.node).or_default() += bytes(pool) / 1024;
+                let size = if native.capacity_bytes == 0 {
+                    estimate
+                } else {
+                    bytes(pool)
+                };
+                *by_node.entry(&native.node).or_default() += size / 1024;
             }
         }
         replicated(by_node.into_values().collect(), self.replicas)
@@ -132,6 +147,7 @@ pub(super) async fn candidates(client: &Client, name: Option<&str>, input: &Inpu
             .collect();
         let (best, size) = Selection {
             pools,
+            offline: Vec::new(),
             replicas: all.replicas,
         }
         .largest()?;

@@ -11,7 +11,7 @@ use crate::input::{Input, Number};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
 use crate::operations::deletion::delete_volume;
-use crate::operations::devices::RECONNECT_TIMEOUT;
+use crate::operations::release::RECONNECT_TIMEOUT;
 use crate::properties::{Change, Initial};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 

@@ -1,13 +1,14 @@
 //! Deletion of replicas and volumes. An idle device is removed first, and an open one blocks the deletion.
 
 use stor_api::calls;
-use stor_api::objects::{Replica, VolumeDetails};
+use stor_api::objects::{Replica, VolumeDetails, VolumeState};
 
 use super::DELETION_TIMEOUT;
-use super::devices::{Offline, release};
 use super::placement::set_replica_count;
+use super::release::{Fence, remove_devices};
 use crate::client::{Client, Poll};
 use crate::model::definition::{Definition, DefinitionRecord};
+use crate::model::node::Node;
 use crate::model::snapshot;
 use crate::reply::{Code, Entry, Error, Result};
 
@@ -15,7 +16,7 @@ use crate::reply::{Code, Entry, Error, Result};
 /// them, because the catalogue would reject the next step.
 pub(crate) async fn release_for_discard(client: &Client, definition: &Definition) -> Result<Vec<String>> {
     reject_protected(definition)?;
-    release(client, definition, |_| true, Offline::Refuse).await
+    remove_devices(client, definition, None, Fence::IfUnused).await
 }
 
 fn reject_protected(definition: &Definition) -> Result<()> {
@@ -114,10 +115,27 @@ async fn wait(
         let Some(volume) = found.filter(|volume| Some(&volume.id) == id && !is_done(volume)) else {
             return Ok(None);
         };
-        if !poll.wait().await {
+        if waits_for_offline_nodes(client, &volume).await? || !poll.wait().await {
             return Ok(Some(
                 Entry::warning("the deletion continues in the background").details(&volume.reason),
             ));
         }
     }
+}
+
+/// Whether only offline nodes have yet to remove a deleted volume. Proxmox holds a lock during the request.
+async fn waits_for_offline_nodes(client: &Client, volume: &VolumeDetails) -> Result<bool> {
+    if volume.state != VolumeState::Deleting {
+        return Ok(false);
+    }
+    for replica in &volume.replicas {
+        // A tenant does not see storage nodes.
+        if Node::find(client, &replica.node)
+            .await?
+            .is_none_or(|node| node.is_online())
+        {
+            return Ok(false);
+        }
+    }
+    Ok(!volume.replicas.is_empty())
 }

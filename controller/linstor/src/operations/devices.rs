@@ -4,9 +4,6 @@
 //! Here a node gets the device when a client asks for it. Without that property, the device is first taken from
 //! any other node, which fails if that node has it open. Every attachment is shared, so that a second node can
 //! join at any time.
-//!
-//! Guarantee: nothing here forces an attach or a detach. A satellite refuses to remove an open device, so an
-//! outdated report can delay a request, but cannot take a device from its user.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,46 +17,31 @@ use stor_api::objects::{
 
 use super::WORK_TIMEOUT;
 use super::placement::wait_until_created;
+use super::release::{
+    CLOSE_TIMEOUT, DETACH_TIMEOUT, Fence, RECONNECT_TIMEOUT, allows_two_primaries, attachment_on, in_use,
+    release,
+};
 use crate::client::{Client, Poll};
-use crate::input::is_true;
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::node::Node;
 use crate::model::resource::is_in_use;
 use crate::properties::{FILESYSTEM, Properties, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Result};
 
-/// Time for the report that a device was closed. Clients close it and send their next request at once.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a node to reconnect after a restart of its satellite or a change of leader.
-pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a detach. An offline node is fenced after 30 s.
-const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time for the first report of a device's use. An older satellite never sends one.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to do with the device of a node that is offline, and may still be using it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Offline {
-    Fence,
-    Refuse,
+/// What a new device must wait for, and what may be done for it.
+#[derive(Clone, Copy)]
+struct Terms {
+    may_share: bool,
+    formats: bool,
+    fence: Fence,
 }
 
-fn allows_two_primaries(properties: &Properties) -> bool {
-    properties.get(TWO_PRIMARIES).is_some_and(|value| is_true(value))
-}
-
-fn attachment_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a Attachment> {
-    volume
-        .attachments
-        .iter()
-        .find(|attachment| attachment.node == node)
-}
-
-fn in_use(definition: &Definition, node: &str) -> Error {
-    Error::new(
-        Code::InUse,
-        format!("resource {} is in use on node {node}", definition.name()),
-    )
+/// The I/O of a secondary waits for an offline primary.
+fn blocks_io(other: &Attachment) -> bool {
+    other.role == AttachmentRole::Serving && other.state == AttachmentState::Unknown
 }
 
 /// Gives a node the device. Returns notes for the client.
@@ -75,12 +57,17 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
     let is_multiple = allows_two_primaries(&properties);
     let formats = configure(client, definition, &volume, &properties).await? && volume.blank;
     let key = node.key();
-    // The I/O of a secondary would wait for an offline primary.
-    let is_in_the_way = |other: &Attachment| {
-        let blocks_io = other.role == AttachmentRole::Serving && other.state == AttachmentState::Unknown;
-        other.node != key && (!is_multiple || blocks_io || !other.shared)
+    let has_replica = volume.replicas.iter().any(|replica| replica.node == key);
+    let record = definition.record.resources.get(key);
+    // The Proxmox plugin sends the same request to look up a path, but only for a node without a resource.
+    let fence = if has_replica || record.is_some_and(|record| record.is_diskless) {
+        Fence::UnlessWriting
+    } else {
+        Fence::UnlessRunning
     };
-    let previous = release(client, definition, is_in_the_way, Offline::Fence)
+    let is_in_the_way =
+        |other: &Attachment| other.node != key && (!is_multiple || blocks_io(other) || !other.shared);
+    let previous = release(client, definition, is_in_the_way, fence)
         .await
         .map_err(|error| {
             let remedy =
@@ -92,13 +79,18 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
             }
         })?;
     let is_new = attach(client, definition, key, formats).await?;
-    let result = wait_for_device(client, definition, key, (is_multiple || !is_new, formats)).await;
+    let terms = Terms {
+        may_share: is_multiple || !is_new,
+        formats,
+        fence,
+    };
+    let result = wait_for_device(client, definition, key, terms).await;
     // After a timeout the attach continues, so that a slow mkfs can finish.
     if is_new && result.as_ref().is_err_and(|error| error.code != Code::Busy) {
         client.delete(calls::detach(&definition.key, key, false)).await?;
     }
     let mut notes = Vec::from_iter(result?);
-    if volume.replicas.iter().all(|replica| replica.node != key) {
+    if !has_replica {
         let mark = |record: &mut DefinitionRecord| {
             record.resources.entry(key.to_owned()).or_default().is_diskless = true;
         };
@@ -202,7 +194,7 @@ async fn wait_for_device(
     client: &Client,
     definition: &Definition,
     node: &str,
-    (may_share, formats): (bool, bool),
+    terms: Terms,
 ) -> Result<Option<Entry>> {
     let failed = |cause: &str| {
         Error::new(
@@ -220,10 +212,15 @@ async fn wait_for_device(
             .attachments
             .iter()
             .find(|one| one.role == AttachmentRole::Serving);
-        if let Some(other) = primary.filter(|other| other.node != node && !may_share) {
+        if let Some(other) = primary.filter(|other| other.node != node && !terms.may_share) {
             return Err(
                 in_use(definition, &other.node).because("Another request has attached it at the same time.")
             );
+        }
+        // The primary may have failed just before the request, when it still counted as online.
+        let is_in_the_way = |other: &Attachment| other.node != node && blocks_io(other);
+        if primary.is_some_and(is_in_the_way) {
+            release(client, definition, is_in_the_way, terms.fence).await?;
         }
         if own.read_only
             || !TransportKind::from_name(&own.transport).is_some_and(TransportKind::is_block_device)
@@ -254,7 +251,7 @@ async fn wait_for_device(
         {
             let error = failed("Its satellite does not report a link in /dev/drbd/by-res.")
                 .remedy("upgrade the satellite");
-            return if formats {
+            return if terms.formats {
                 Err(error)
             } else {
                 Ok(Some(error.into_warning()))
@@ -266,89 +263,4 @@ async fn wait_for_device(
         )
         .await?;
     }
-}
-
-/// Removes the selected devices, and returns their nodes. Removes none if one of them is in use.
-pub(crate) async fn release(
-    client: &Client,
-    definition: &Definition,
-    is_selected: impl Fn(&Attachment) -> bool,
-    offline: Offline,
-) -> Result<Vec<String>> {
-    let mut poll = Poll::new(RECONNECT_TIMEOUT);
-    let nodes: Vec<String> = loop {
-        let volume = definition.reload_volume(client).await?;
-        let selected: Vec<&Attachment> = volume.attachments.iter().filter(|one| is_selected(one)).collect();
-        if let Some(other) = selected.iter().find(|one| !one.shared) {
-            return Err(in_use(definition, &other.node)
-                .because("It was attached exclusively through Stor's own API."));
-        }
-        let is_busy = |one: &&&Attachment| is_in_use(&volume, one) || one.state == AttachmentState::Attaching;
-        let busy = selected.iter().find(is_busy);
-        if let Some(user) = busy.filter(|one| poll.elapsed() >= CLOSE_TIMEOUT && is_in_use(&volume, one)) {
-            return Err(in_use(definition, &user.node).remedy("close or unmount the device there"));
-        }
-        let unknown = selected.iter().find(|one| one.state == AttachmentState::Unknown);
-        if (busy.is_some() || unknown.is_some()) && poll.wait().await {
-            continue;
-        }
-        if let Some(Attachment { node, .. }) = unknown.filter(|_| offline == Offline::Refuse) {
-            let name = definition.name();
-            return Err(Error::new(
-                Code::NotConnected,
-                format!("node {node} is not connected, and may be using {name}"),
-            )
-            .remedy(format!(
-                "start the node, or fence it: linstor resource deactivate {node} {name}"
-            )));
-        }
-        break selected.iter().map(|one| one.node.clone()).collect();
-    };
-    // Secondaries first, so that none is promoted only to be detached.
-    for node in nodes.iter().rev() {
-        client.delete(calls::detach(&definition.key, node, false)).await?;
-    }
-    wait_until_detached(client, definition, &nodes).await?;
-    Ok(nodes)
-}
-
-async fn wait_until_detached(client: &Client, definition: &Definition, nodes: &[String]) -> Result<()> {
-    let mut poll = Poll::new(DETACH_TIMEOUT);
-    while !nodes.is_empty() {
-        let volume = definition.reload_volume(client).await?;
-        let Some(left) = nodes.iter().find_map(|node| attachment_on(&volume, node)) else {
-            break;
-        };
-        if is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT {
-            return Err(in_use(definition, &left.node)
-                .because("The device was opened just now. It is removed when it is closed."));
-        }
-        poll.wait_for(&format!("the detach from node {}", left.node), &left.reason)
-            .await?;
-    }
-    Ok(())
-}
-
-/// Removes idle devices until one node has the device, unless several may. Returns notes for the client.
-pub(crate) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
-    let Some(volume) = definition.volume().filter(|volume| volume.attachments.len() > 1) else {
-        return Ok(Vec::new());
-    };
-    if allows_two_primaries(&definition.effective_properties(client).await?) {
-        return Ok(Vec::new());
-    }
-    let user = volume
-        .attachments
-        .iter()
-        .find(|one| !volume.idle_on.contains(&one.node));
-    let keeper = user.or(volume.attachments.first()).map(|one| &one.node);
-    let is_surplus = |one: &Attachment| Some(&one.node) != keeper && volume.idle_on.contains(&one.node);
-    let released = release(client, definition, is_surplus, Offline::Refuse).await;
-    let mut notes = Vec::from_iter(released.err().map(Error::into_warning));
-    if volume.attachments.iter().filter(|one| !is_surplus(one)).count() > 1 {
-        notes.push(Entry::warning(
-            "several nodes have the device open; they keep it until the next make-available",
-        ));
-    }
-    Ok(notes)
 }

@@ -3,6 +3,7 @@
 pub(crate) mod deletion;
 pub(crate) mod devices;
 pub(crate) mod placement;
+pub(crate) mod release;
 
 use std::time::Duration;
 

@@ -1,0 +1,189 @@
+//! Removal of devices from nodes.
+//!
+//! Nothing here forces a detach. A satellite refuses to remove an open device, so an outdated report can delay a
+//! request, but cannot take a device from its user. The leader completes the detach of an offline node by fencing
+//! it, so [`Fence`] decides whether to request one.
+
+use std::time::Duration;
+
+use stor_api::calls;
+use stor_api::objects::{Attachment, AttachmentState, ReplicaState, VolumeDetails};
+
+use crate::client::{Client, Poll};
+use crate::input::is_true;
+use crate::model::definition::Definition;
+use crate::model::resource::{Resource, is_in_use};
+use crate::properties::{Properties, TWO_PRIMARIES};
+use crate::reply::{Code, Entry, Error, Result};
+
+/// Time for the report that a device was closed. Clients close it and send their next request at once.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for a node to reconnect after a restart of its satellite or a change of leader.
+pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a detach. An offline node is fenced after 30 s.
+pub(super) const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// When a node that is offline loses its device. Its engine and its guests may run without the satellite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fence {
+    /// The client has named the node.
+    Always,
+    /// Another node needs the device.
+    UnlessWriting,
+    /// Another node may only be looking up the device's path.
+    UnlessRunning,
+    /// Data is about to be discarded.
+    IfUnused,
+}
+
+impl Fence {
+    /// Returns why the offline node keeps its device, if it does.
+    fn objection(self, volume: &VolumeDetails, node: &String) -> Option<&'static str> {
+        match self {
+            Self::Always => None,
+            _ if volume.offline_unused.contains(node) => None,
+            _ if volume.offline_writing.contains(node) => Some("It still writes to the replicas."),
+            Self::UnlessRunning | Self::IfUnused if volume.offline_running.contains(node) => {
+                Some("Its engine still runs.")
+            }
+            _ if volume
+                .replicas
+                .iter()
+                .all(|replica| replica.state != ReplicaState::InSync) =>
+            {
+                Some("No in-sync replica is online.")
+            }
+            Self::IfUnused => Some("No other node can tell whether its engine runs."),
+            Self::UnlessWriting | Self::UnlessRunning => None,
+        }
+    }
+}
+
+pub(super) fn allows_two_primaries(properties: &Properties) -> bool {
+    properties.get(TWO_PRIMARIES).is_some_and(|value| is_true(value))
+}
+
+pub(super) fn attachment_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a Attachment> {
+    volume
+        .attachments
+        .iter()
+        .find(|attachment| attachment.node == node)
+}
+
+pub(super) fn in_use(definition: &Definition, node: &str) -> Error {
+    Error::new(
+        Code::InUse,
+        format!("resource {} is in use on node {node}", definition.name()),
+    )
+}
+
+/// Removes the device from one node or from all, so that it does not return. Returns the nodes that had it.
+pub(crate) async fn remove_devices(
+    client: &Client,
+    definition: &Definition,
+    only: Option<&str>,
+    fence: Fence,
+) -> Result<Vec<String>> {
+    let is_selected = |node: &str| only.is_none_or(|only| only == node);
+    let released = release(client, definition, |one| is_selected(&one.node), fence).await?;
+    // During a switchover the old primary has no attachment. Only a detach keeps the leader from restoring it.
+    let mut others: Vec<String> = Resource::all(definition)
+        .iter()
+        .map(|one| one.node.to_owned())
+        .collect();
+    others.retain(|node| is_selected(node) && !released.contains(node));
+    detach(client, definition, &others).await?;
+    Ok(released)
+}
+
+/// Removes the selected devices, and returns their nodes. Removes none if one of them is in use.
+pub(super) async fn release(
+    client: &Client,
+    definition: &Definition,
+    is_selected: impl Fn(&Attachment) -> bool,
+    fence: Fence,
+) -> Result<Vec<String>> {
+    let (mut poll, mut was_offline) = (Poll::new(RECONNECT_TIMEOUT), false);
+    let nodes: Vec<String> = loop {
+        let volume = definition.reload_volume(client).await?;
+        let selected: Vec<&Attachment> = volume.attachments.iter().filter(|one| is_selected(one)).collect();
+        if let Some(other) = selected.iter().find(|one| !one.shared) {
+            return Err(in_use(definition, &other.node)
+                .because("It was attached exclusively through Stor's own API."));
+        }
+        let is_busy = |one: &&&Attachment| is_in_use(&volume, one) || one.state == AttachmentState::Attaching;
+        let busy = selected.iter().find(is_busy);
+        if let Some(user) = busy.filter(|one| poll.elapsed() >= CLOSE_TIMEOUT && is_in_use(&volume, one)) {
+            return Err(in_use(definition, &user.node).remedy("close or unmount the device there"));
+        }
+        let is_offline = selected.iter().any(|one| one.state == AttachmentState::Unknown);
+        if is_offline && !was_offline {
+            // The replicas also need this time to notice that an engine is silent.
+            (poll, was_offline) = (Poll::new(RECONNECT_TIMEOUT), true);
+        }
+        if (busy.is_some() || is_offline) && poll.wait().await {
+            continue;
+        }
+        for Attachment { node, state, .. } in &selected {
+            if *state == AttachmentState::Unknown
+                && let Some(cause) = fence.objection(&volume, node)
+            {
+                let name = definition.name();
+                let message = format!("node {node} is not connected, and may be using {name}");
+                return Err(Error::new(Code::NotConnected, message)
+                    .because(cause)
+                    .remedy(format!(
+                        "start its satellite, or fence it: linstor resource deactivate {node} {name}"
+                    )));
+            }
+        }
+        break selected.iter().map(|one| one.node.clone()).collect();
+    };
+    detach(client, definition, &nodes).await?;
+    Ok(nodes)
+}
+
+async fn detach(client: &Client, definition: &Definition, nodes: &[String]) -> Result<()> {
+    // Secondaries first, so that none is promoted only to be detached.
+    for node in nodes.iter().rev() {
+        client.delete(calls::detach(&definition.key, node, false)).await?;
+    }
+    let mut poll = Poll::new(DETACH_TIMEOUT);
+    while !nodes.is_empty() {
+        let volume = definition.reload_volume(client).await?;
+        let Some(left) = nodes.iter().find_map(|node| attachment_on(&volume, node)) else {
+            break;
+        };
+        if is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT {
+            return Err(in_use(definition, &left.node)
+                .because("The device was opened just now. It is removed when it is closed."));
+        }
+        poll.wait_for(&format!("the detach from node {}", left.node), &left.reason)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Removes idle devices until one node has the device, unless several may. Returns notes for the client.
+pub(crate) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
+    let Some(volume) = definition.volume().filter(|volume| volume.attachments.len() > 1) else {
+        return Ok(Vec::new());
+    };
+    if allows_two_primaries(&definition.effective_properties(client).await?) {
+        return Ok(Vec::new());
+    }
+    let user = volume
+        .attachments
+        .iter()
+        .find(|one| !volume.idle_on.contains(&one.node));
+    let keeper = user.or(volume.attachments.first()).map(|one| &one.node);
+    let is_surplus = |one: &Attachment| Some(&one.node) != keeper && volume.idle_on.contains(&one.node);
+    let released = release(client, definition, is_surplus, Fence::IfUnused).await;
+    let mut notes = Vec::from_iter(released.err().map(Error::into_warning));
+    if volume.attachments.iter().filter(|one| !is_surplus(one)).count() > 1 {
+        notes.push(Entry::warning(
+            "several nodes have the device open; they keep it until the next make-available",
+        ));
+    }
+    Ok(notes)
+}
