@@ -47,11 +47,12 @@ def checkpoint() -> None:
         name, group = definition.name, definition.resource_group_name
         resources = client.resource_list_raise(filter_by_resources=[name]).resources
         snapshots = client.snapshot_dfn_list_raise(filter_by_resources=[name]).snapshots
+        paths = [it.volumes[0].device_path for it in resources]
         volumes[name] = {
             "size": definition.volume_definitions[0].size * 1024,
             "class": None if group == "DfltRscGrp" else group,
             "replicas": sorted(it.node_name for it in resources if "DISKLESS" not in it.flags),
-            "devices": sorted(it.volumes[0].device_path for it in resources if it.volumes[0].device_path),
+            "devices": sorted(path for path in paths if path != f"/dev/drbd/by-res/{name}/0"),
             "snapshots": sorted(it.name for it in snapshots),
         }
     groups = {group.name for group in client.resource_group_list_raise().resource_groups}
@@ -89,7 +90,8 @@ def main() -> None:
     clone = linstor.Resource("res1", existing_client=client).clone("copy1")
     clone.activate("k1")
     assert clone.is_diskless("k1") and len(clone.diskful_nodes()) == 2
-    check(Path(clone.volumes[0].device_path), first, 16 * MIB)
+    path = Path(clone.volumes[0].device_path).relative_to("/dev")
+    check(Path(DEV, "k1", path), first, 16 * MIB)
     checkpoint()
 
     clone.delete()

@@ -400,7 +400,8 @@ fn guest_migrates_while_two_primaries_are_allowed() -> anyhow::Result<()> {
             api.wait_in_use(BLOCK_CLAIM, &[to])?;
             driver.detach(BLOCK_CLAIM, from)?;
             guest.wait_primary(cluster, BLOCK_CLAIM, to)?;
-            let with_device = api.nodes(BLOCK_CLAIM, |it| it["volumes"][0]["device_path"].is_string())?;
+            let future_link = format!("/dev/drbd/by-res/{BLOCK_CLAIM}/0");
+            let with_device = api.nodes(BLOCK_CLAIM, |it| it["volumes"][0]["device_path"] != future_link)?;
             ensure!(with_device == [to], "{with_device:?}");
             api.fails(
                 IN_USE,

@@ -130,10 +130,12 @@ impl<'a> Resource<'a> {
         })
     }
 
-    fn device(&self) -> Option<&str> {
-        self.attachment
-            .map(|one| one.device.as_str())
-            .filter(|device| !device.is_empty())
+    /// The device, or the link that it will have. Proxmox asks for the path before it activates a disk.
+    fn device(&self) -> String {
+        match self.attachment.filter(|one| !one.device.is_empty()) {
+            Some(attachment) => attachment.device.clone(),
+            None => format!("/dev/drbd/by-res/{}/0", self.definition.name()),
+        }
     }
 
     /// The other resources, by the client's spelling of their node.
