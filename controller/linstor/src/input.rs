@@ -1,7 +1,9 @@
 //! The path, query and body of a request, read as leniently as LINSTOR's clients need.
 //!
 //! Clients send no content type, an empty or `null` body, `null` for absent fields, numbers as strings and
-//! strings as numbers. Unknown fields and query parameters are ignored.
+//! strings as numbers. Unknown fields cause a warning, and unknown query parameters are ignored.
+
+use std::sync::OnceLock;
 
 use axum::http::StatusCode;
 use percent_encoding::percent_decode_str;
@@ -10,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use stor_api::name::linstor;
 
-use crate::reply::{Error, Result, remove_nulls};
+use crate::ignored_fields;
+use crate::reply::{Entry, Error, Result, remove_nulls};
 
 /// Splits a path into its decoded segments. Empty ones are dropped, because some clients end a path with a slash.
 pub(crate) fn segments(path: &str) -> Vec<String> {
@@ -33,12 +36,17 @@ pub(crate) fn stor_name(name: &str) -> Result<String> {
 pub(crate) struct Input<'a> {
     query: Vec<(String, String)>,
     body: &'a [u8],
+    ignored_fields: OnceLock<Vec<String>>,
 }
 
 impl<'a> Input<'a> {
     pub(crate) fn new(query: &str, body: &'a [u8]) -> Self {
         let query = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        Self { query, body }
+        Self {
+            query,
+            body,
+            ignored_fields: OnceLock::new(),
+        }
     }
 
     pub(crate) fn body<T: DeserializeOwned + Default>(&self) -> Result<T> {
@@ -53,7 +61,21 @@ impl<'a> Input<'a> {
             return Ok(T::default());
         }
         remove_nulls(&mut value);
-        serde_path_to_error::deserialize(value).map_err(|error| bad(error.to_string()))
+        let body = serde_path_to_error::deserialize(&value).map_err(|error| bad(error.to_string()))?;
+        self.ignored_fields.get_or_init(|| {
+            ignored_fields::find(&value, &|probe| {
+                serde_path_to_error::deserialize::<_, T>(&probe).is_ok()
+            })
+        });
+        Ok(body)
+    }
+
+    /// Warnings for the settings in the body that the handler has not read.
+    pub(crate) fn warnings(&self) -> Vec<Entry> {
+        let fields = self.ignored_fields.get().into_iter().flatten();
+        fields
+            .map(|field| Entry::warning(format!("the field {field} has no effect in Stor")))
+            .collect()
     }
 
     /// The values of a query parameter, which can be repeated.

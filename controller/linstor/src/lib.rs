@@ -13,6 +13,7 @@
 
 mod api;
 mod client;
+mod ignored_fields;
 mod input;
 mod model;
 mod operations;

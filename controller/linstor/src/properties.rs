@@ -1,6 +1,6 @@
 //! LINSTOR's properties: string maps that every object has.
 //!
-//! Any property is stored verbatim. Only a few have an effect in Stor.
+//! Any property is stored verbatim. Only a few have an effect in Stor, and setting another returns a warning.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,44 @@ use serde::Deserialize;
 use stor_api::name::linstor::FILESYSTEMS;
 
 use crate::input::Text;
-use crate::reply::{Code, Entry, Error, Result};
+use crate::reply::{Code, Entry, Error, MAX_WARNINGS, Result};
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
 pub(crate) const TWO_PRIMARIES: &str = "DrbdOptions/Net/allow-two-primaries";
 pub(crate) const FILESYSTEM: &str = "FileSystem/Type";
 pub(crate) const POOL: &str = "StorPoolName";
+/// With the value `false`, the node is cordoned.
+pub(crate) const AUTOPLACE_TARGET: &str = "AutoplaceTarget";
+/// The pool's over-provisioning limit.
+pub(crate) const OVERSUBSCRIPTION: &str = "MaxOversubscriptionRatio";
+/// The pool's `VG/POOL` or directory.
+pub(crate) const BACKING: &str = "StorDriver/StorPoolName";
+/// The prefix of the clients' own data.
+pub(crate) const AUX: &str = "Aux/";
 const MKFS_PARAMETERS: &str = "FileSystem/MkfsParams";
 /// Options of mkfs that only turn off the discard, which Stor omits anyway.
 const HARMLESS_MKFS_PARAMETERS: [&str; 3] = ["", "-K", "-E nodiscard"];
 
-/// Prefixes of properties on whose effect a user would rely, and what to use instead.
-const WITHOUT_EFFECT: [(&str, &str); 9] = [
+/// Values that ask for what Stor does anyway.
+const ALWAYS_TRUE: [(&str, &str); 4] = [
+    ("DrbdOptions/Net/protocol", "C"),
+    ("DrbdOptions/ExactSize", "false"),
+    ("DrbdOptions/Resource/on-no-quorum", "suspend-io"),
+    ("DrbdOptions/auto-add-quorum-tiebreaker", "false"),
+];
+
+const POOL_LIMIT: &str = "MaxOversubscriptionRatio on each storage pool";
+
+/// Prefixes of properties, and what to use where they have no effect.
+const ALTERNATIVES: &[(&str, &str)] = &[
+    (OVERSUBSCRIPTION, POOL_LIMIT),
+    ("MaxFreeCapacityOversubscriptionRatio", POOL_LIMIT),
+    ("MaxTotalCapacityOversubscriptionRatio", POOL_LIMIT),
+    (AUTOPLACE_TARGET, "it on a node"),
+    (TWO_PRIMARIES, "it on a resource definition or group"),
+    (FILESYSTEM, "it on a resource definition or group"),
+    (POOL, "it on a resource definition, or --storage-pool"),
     ("sys/fs/", "storctl volume set --iops --bandwidth"),
     ("AutoSnapshot/", "storctl schedule create"),
     ("BackupShipping/", "storctl backup create"),
@@ -34,6 +59,41 @@ const WITHOUT_EFFECT: [(&str, &str); 9] = [
     ("PrefNic", "the satellite's data address"),
     ("Paths/", "the satellite's data address"),
 ];
+
+/// The object whose properties a request sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The controller, a resource group or a volume group, from which definitions inherit.
+    Defaults,
+    /// A resource definition or a volume definition.
+    Definition,
+    NewResource,
+    ResourceConnection,
+    Node,
+    NewPool,
+    Pool,
+    /// An object on which no property has an effect.
+    Other,
+}
+
+impl Scope {
+    fn honours(self, key: &str, value: &str) -> bool {
+        match key {
+            TWO_PRIMARIES => matches!(self, Self::Defaults | Self::Definition | Self::ResourceConnection),
+            FILESYSTEM | MKFS_PARAMETERS => matches!(self, Self::Defaults | Self::Definition),
+            POOL => matches!(self, Self::Definition | Self::NewResource),
+            AUTOPLACE_TARGET => self == Self::Node,
+            OVERSUBSCRIPTION | BACKING => matches!(self, Self::NewPool | Self::Pool),
+            "StorDriver/LvmVg" | "StorDriver/ThinPool" | "StorDriver/FileDir" => self == Self::NewPool,
+            _ => {
+                key.starts_with(AUX)
+                    || ALWAYS_TRUE
+                        .iter()
+                        .any(|(known, given)| key == *known && value.eq_ignore_ascii_case(given))
+            }
+        }
+    }
+}
 
 /// The part of a request that changes properties. It merges, and never replaces the whole map.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -108,7 +168,7 @@ impl Change {
     }
 
     /// Refuses values that Stor cannot honour. Returns warnings for those that it only stores.
-    pub(crate) fn check(&self) -> Result<Vec<Entry>> {
+    pub(crate) fn check(&self, scope: Scope) -> Result<Vec<Entry>> {
         let invalid = |message: String| Err(Error::new(Code::InvalidProperty, message));
         if self.override_props.contains_key("") {
             return invalid("a property has an empty key".to_owned());
@@ -128,14 +188,21 @@ impl Change {
                 .remedy(format!("omit it, or omit {FILESYSTEM} too and run mkfs yourself")));
         }
         let warning = |key: &String| {
-            let (_, instead) = WITHOUT_EFFECT
-                .iter()
-                .find(|(prefix, _)| key.starts_with(prefix))?;
+            self.sets(key).filter(|value| !scope.honours(key, value))?;
+            let alternative = ALTERNATIVES.iter().find(|(prefix, _)| key.starts_with(prefix));
+            let remedy = alternative
+                .map(|(_, instead)| format!("; use {instead}"))
+                .unwrap_or_default();
             Some(Entry::warning(format!(
-                "the property {key} is stored, but has no effect in Stor; use {instead}"
+                "the property {key} is stored, but has no effect in Stor{remedy}"
             )))
         };
-        Ok(self.override_props.keys().filter_map(warning).collect())
+        Ok(self
+            .override_props
+            .keys()
+            .filter_map(warning)
+            .take(MAX_WARNINGS)
+            .collect())
     }
 }
 
@@ -164,10 +231,12 @@ mod tests {
     #[test]
     fn property_that_stor_cannot_honour_is_refused_or_gets_a_warning() {
         let warnings = |key: &str, value: &str| {
-            let checked = change(json!({"override_props": {key: value}})).check();
+            let checked = change(json!({"override_props": {key: value}})).check(Scope::Defaults);
             checked.ok().map(|warnings| warnings.len())
         };
         assert_eq!(warnings("DrbdOptions/Net/protocol", "C"), Some(0));
+        assert_eq!(warnings("DrbdOptions/Net/protocol", "A"), Some(1));
+        assert_eq!(warnings(OVERSUBSCRIPTION, "1"), Some(1));
         assert_eq!(warnings(MKFS_PARAMETERS, ""), Some(0));
         assert_eq!(warnings("sys/fs/blkio_throttle_read", "1"), Some(1));
         assert_eq!(warnings(FILESYSTEM, "btrfs"), None);

@@ -9,6 +9,9 @@ use stor_api::problem::Problem;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
+/// Maximum number of warnings about the fields or the properties of one object in a request.
+pub(crate) const MAX_WARNINGS: usize = 64;
+
 // The top two bits of a return code. It must be signed, or Go clients cannot decode it.
 const ERROR: i64 = -1 << 62;
 const WARNING: i64 = i64::MIN;
@@ -309,6 +312,17 @@ impl Reply {
         // Serializing strings and numbers cannot fail.
         let body = serde_json::to_vec(&Vec::from_iter(entries)).unwrap_or_default();
         Self { status, body }
+    }
+
+    /// Adds entries to the reply to a change, unless that is an object.
+    pub(crate) fn and(mut self, entries: Vec<Entry>) -> Self {
+        if !entries.is_empty()
+            && let Ok(mut all) = serde_json::from_slice::<Vec<Value>>(&self.body)
+        {
+            all.extend(entries.into_iter().map(|entry| serde_json::json!(entry)));
+            self.body = Value::Array(all).to_string().into_bytes();
+        }
+        self
     }
 
     pub(crate) fn object(value: &Value) -> Self {

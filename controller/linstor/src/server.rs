@@ -109,6 +109,7 @@ async fn handle(server: Arc<Server>, request: Request) -> Result<Reply> {
     })?;
     let input = Input::new(parts.uri.query().unwrap_or_default(), &body);
     let reply = api::route(&client, parts.method.as_str(), &path, &input).await;
+    let reply = reply.map(|reply| reply.and(input.warnings()));
     // python-linstor reads every reply to a clone as an object, and crashes on an array. golinstor needs the array.
     let agent = parts.headers.get(header::USER_AGENT);
     let is_python = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"PythonLinstor/"));

@@ -12,7 +12,7 @@ use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::inventory::Inventory;
 use crate::model::node::Node;
 use crate::operations::release::enforce_single_writer;
-use crate::properties::{Change, Properties, TWO_PRIMARIES};
+use crate::properties::{Change, Properties, Scope, TWO_PRIMARIES};
 use crate::reply::{Object, Reply, Result};
 
 type Connections = BTreeMap<String, Properties>;
@@ -53,7 +53,7 @@ pub(super) async fn modify(
 ) -> Result<Reply> {
     let change: Change = input.body()?;
     let mut entries = vec![Object::Connection.modified(&format!("between {a} and {b}"))];
-    entries.extend(change.check()?);
+    entries.extend(change.check(definition.map_or(Scope::Other, |_| Scope::ResourceConnection))?);
     let (a, b) = (Node::get(client, a).await?, Node::get(client, b).await?);
     let key = connection_key(a.key(), b.key());
     let apply = |connections: &mut Connections| {

@@ -7,7 +7,7 @@ use crate::input::{Input, stor_name};
 use crate::model::controller::{
     CONTROLLER, ControllerRecord, KEY_VALUE_STORES, KeyValueStore, KeyValueStores,
 };
-use crate::properties::Change;
+use crate::properties::{Change, Scope};
 use crate::reply::{Code, Error, Object, Reply, Result};
 
 pub(super) async fn properties(client: &Client) -> Result<Reply> {
@@ -16,7 +16,7 @@ pub(super) async fn properties(client: &Client) -> Result<Reply> {
 
 pub(super) async fn modify(client: &Client, input: &Input<'_>) -> Result<Reply> {
     let change: Change = input.body()?;
-    let warnings = change.check()?;
+    let warnings = change.check(Scope::Defaults)?;
     client
         .edit(CONTROLLER, |record: &mut ControllerRecord| {
             change.apply(&mut record.props);

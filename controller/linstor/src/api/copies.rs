@@ -21,7 +21,7 @@ use crate::model::snapshot::Snapshot;
 use crate::operations::deletion::release_for_discard;
 use crate::operations::devices::provide;
 use crate::operations::placement::{Target, prepare_volume, wait_until_created};
-use crate::properties::Change;
+use crate::properties::{Change, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 /// Time for which a request waits for its clone. Afterwards the client polls the status.
@@ -154,7 +154,10 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     let request: CloneRequest = input.body()?;
     check_layers(&request.layer_list)?;
     refuse_encryption(!request.volume_passphrases.is_empty())?;
-    let (warnings, source) = (request.change.check()?, Definition::get(client, name).await?);
+    let (warnings, source) = (
+        request.change.check(Scope::Definition)?,
+        Definition::get(client, name).await?,
+    );
     let replicas = staying(source.require_volume()?).len();
     let group = match request.resource_group.as_str() {
         "" => source.group(client).await?,
@@ -190,6 +193,7 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     let messages = [Object::Definition.created(target.name())]
         .into_iter()
         .chain(warnings)
+        .chain(input.warnings())
         .collect::<Vec<_>>();
     let mut reply = Reply::object(&json!({
         "location": format!("/v1/resource-definitions/{}/clone/{}", source.name(), target.name()),

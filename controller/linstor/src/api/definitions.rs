@@ -2,19 +2,19 @@
 
 use serde::Deserialize;
 use stor_api::calls;
-use stor_api::objects::VolumeChange;
+use stor_api::objects::{VolumeChange, VolumeDetails};
 
 use super::{check_volume_number, volume_definitions};
 use crate::client::Client;
 use crate::input::{Flag, Input, Number, stor_name};
-use crate::model::definition::{Definition, DefinitionRecord};
+use crate::model::definition::{Definition, DefinitionRecord, staying};
 use crate::model::filter::{Filter, check_layers};
 use crate::model::group::{DEFAULT_GROUP, Group};
 use crate::model::uuid;
 use crate::operations::deletion::delete_definition;
 use crate::operations::placement::{Target, place};
 use crate::operations::release::enforce_single_writer;
-use crate::properties::{Change, Initial, TWO_PRIMARIES};
+use crate::properties::{Change, Initial, Scope, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
@@ -114,7 +114,7 @@ pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> 
         layer_list,
     } = input.body()?;
     check_layers(new.layer_data.iter().map(|layer| &layer.kind).chain(&layer_list))?;
-    let mut warnings = new.props.0.check()?;
+    let mut warnings = new.props.0.check(Scope::Definition)?;
     let group = if new.resource_group_name.is_empty() {
         DEFAULT_GROUP
     } else {
@@ -123,7 +123,7 @@ pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> 
     let mut record = new_record(&new.name, &new.external_name, &Group::get(client, group).await?);
     record.props = new.props.to_map();
     for volume in &new.volume_definitions {
-        warnings.extend(volume.props.0.check()?);
+        warnings.extend(volume.check()?);
         volume.add_to(&mut record, false)?;
     }
     let definition = insert(client, record).await?;
@@ -150,7 +150,7 @@ struct Spawn {
 pub(super) async fn spawn(client: &Client, group: &str, input: &Input<'_>) -> Result<Reply> {
     let request: Spawn = input.body()?;
     let (warnings, group) = (
-        request.resource_definition_props.0.check()?,
+        request.resource_definition_props.0.check(Scope::Definition)?,
         Group::get(client, group).await?,
     );
     check_volume_number(Some(Number(request.volume_sizes.len().saturating_sub(1) as u64)))?;
@@ -216,12 +216,14 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
         change,
     } = input.body()?;
     check_layers(&layer_stack)?;
-    let warnings = change.check()?;
+    let mut warnings = change.check(Scope::Definition)?;
     let mut definition = Definition::get(client, name).await?;
     let mut class = None;
     if !resource_group.is_empty() {
         let group = Group::get(client, &resource_group).await?;
-        if definition.volume().is_some() && group.key() != definition.group_key() {
+        if let Some(before) = definition.volume()
+            && group.key() != definition.group_key()
+        {
             let new = group.class_name().ok_or_else(|| {
                 Error::unsupported(&format!("moving a placed resource into {DEFAULT_GROUP}"))
                     .remedy("create a group for it")
@@ -234,6 +236,11 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
                 .api
                 .send(calls::change_volume(&definition.key, &change))
                 .await?;
+            warnings.extend(replica_changes(
+                &definition,
+                before,
+                &definition.reload_volume(client).await?,
+            ));
         }
         class = Some(group.class_name().map(str::to_owned));
     }
@@ -250,6 +257,22 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
         entries.extend(enforce_single_writer(client, &definition).await?);
     }
     Ok(Reply::ok(entries))
+}
+
+/// Names the replicas that the rules of a new group add and remove. A client expects neither from this request.
+fn replica_changes(definition: &Definition, before: &VolumeDetails, after: &VolumeDetails) -> Vec<Entry> {
+    let (name, before, after) = (definition.name(), staying(before), staying(after));
+    let added = after
+        .iter()
+        .filter(|new| before.iter().all(|old| old.id != new.id));
+    let removed = before
+        .iter()
+        .filter(|old| after.iter().all(|new| new.id != old.id));
+    let removal = format!("the rules of the new group remove the replica of {name}");
+    added
+        .map(|new| Object::Resource.created(name).on(&new.node))
+        .chain(removed.map(|old| Entry::warning(&removal).on(&old.node)))
+        .collect()
 }
 
 pub(super) async fn delete(client: &Client, name: &str) -> Result<Reply> {

@@ -11,7 +11,7 @@ use crate::model::definition::{Definition, staying};
 use crate::model::filter::Filter;
 use crate::model::group::{Group, GroupRecord};
 use crate::operations::placement::{SECTOR_SIZE, Target, place, set_replica_count};
-use crate::properties::{Change, Initial};
+use crate::properties::{Change, Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
@@ -36,7 +36,11 @@ struct Create {
 pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> {
     let request: Create = input.body()?;
     let (name, filter) = (&request.name, request.select_filter.over(&Filter::default()));
-    let (key, rules, warnings) = (stor_name(name)?, filter.rules()?, request.props.0.check()?);
+    let (key, rules, warnings) = (
+        stor_name(name)?,
+        filter.rules()?,
+        request.props.0.check(Scope::Defaults)?,
+    );
     let exists = || Error::new(Code::GroupExists, format!("resource group {name} already exists"));
     if Group::find(client, name).await?.is_some() {
         return Err(exists());
@@ -79,7 +83,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
     let filter = request.select_filter.over(&group.filter());
     let (old, rules) = (group.filter().rules()?, filter.rules()?);
     let mut entries = vec![Object::Group.modified(group.name())];
-    entries.extend(request.change.check()?);
+    entries.extend(request.change.check(Scope::Defaults)?);
     if let Some(class) = group.class_name().filter(|_| rules != old) {
         let or_none = |rule: &Option<String>| Some(rule.clone().unwrap_or_default());
         let mut change = ClassChange::default();
@@ -220,7 +224,10 @@ struct CreateVolumeGroup {
 
 pub(super) async fn create_volume_group(client: &Client, name: &str, input: &Input<'_>) -> Result<Reply> {
     let request: CreateVolumeGroup = input.body()?;
-    let (warnings, group) = (request.props.0.check()?, Group::get(client, name).await?);
+    let (warnings, group) = (
+        request.props.0.check(Scope::Defaults)?,
+        Group::get(client, name).await?,
+    );
     let create = |record: &mut GroupRecord| {
         let exists = record.volume_group.is_some();
         check_volume_number(request.volume_number.or(Some(Number(exists.into()))))?;
@@ -248,7 +255,7 @@ pub(super) async fn modify_volume_group(
     input: &Input<'_>,
 ) -> Result<Reply> {
     let change: Change = input.body()?;
-    let (warnings, group) = (change.check()?, Group::get(client, name).await?);
+    let (warnings, group) = (change.check(Scope::Defaults)?, Group::get(client, name).await?);
     let modify = |record: &mut GroupRecord| {
         let props = record.volume_group.as_mut().filter(|_| number == "0");
         change.apply(props.ok_or_else(|| no_volume_group(name, number))?);

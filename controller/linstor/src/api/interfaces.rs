@@ -44,10 +44,11 @@ pub(super) async fn create(client: &Client, node: &str, input: &Input<'_>) -> Re
         ));
     }
     let note = store(client, &node, &new).await?;
-    Ok(Reply::created([
-        Object::Interface.created(&new.name).on(node.name()),
-        note,
-    ]))
+    Ok(Reply::created(
+        [Object::Interface.created(&new.name).on(node.name()), note]
+            .into_iter()
+            .chain(new.check()),
+    ))
 }
 
 pub(super) async fn modify(client: &Client, node: &str, name: &str, input: &Input<'_>) -> Result<Reply> {
@@ -61,10 +62,11 @@ pub(super) async fn modify(client: &Client, node: &str, name: &str, input: &Inpu
         is_active: Flag(change.is_active.0 || old.is_active.0),
     };
     let note = store(client, &node, &new).await?;
-    Ok(Reply::ok([
-        Object::Interface.modified(name).on(node.name()),
-        note,
-    ]))
+    Ok(Reply::ok(
+        [Object::Interface.modified(name).on(node.name()), note]
+            .into_iter()
+            .chain(new.check()),
+    ))
 }
 
 async fn store(client: &Client, node: &Node, new: &Interface) -> Result<Entry> {

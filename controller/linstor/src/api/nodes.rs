@@ -11,9 +11,9 @@ use stor_input::address::DATA_PORT;
 
 use crate::client::{Client, Poll};
 use crate::input::{Flag, Input, stor_name};
-use crate::model::node::{self, AUTOPLACE_TARGET, Interface, Node, NodeRecord};
+use crate::model::node::{self, Interface, Node, NodeRecord};
 use crate::operations::DELETION_TIMEOUT;
-use crate::properties::{Change, Initial};
+use crate::properties::{AUTOPLACE_TARGET, AUX, Change, Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
@@ -50,11 +50,12 @@ fn is_combined(kind: Option<&str>) -> Result<bool> {
 pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> {
     let mut request: Create = input.body()?;
     let (key, is_combined) = (stor_name(&request.name)?, is_combined(request.kind.as_deref())?);
-    let warnings = request.props.0.check()?;
+    let mut warnings = request.props.0.check(Scope::Node)?;
     let interfaces = &mut request.net_interfaces;
     let active = interfaces.iter().position(|one| one.is_active.0).unwrap_or(0);
     for (index, interface) in interfaces.iter_mut().enumerate() {
         interface.is_active = Flag(index == active);
+        warnings.extend(interface.check());
     }
     let address = interfaces.get(active).and_then(|one| one.address);
     let address =
@@ -127,7 +128,7 @@ struct Modify {
 pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Result<Reply> {
     let request: Modify = input.body()?;
     let (warnings, is_combined) = (
-        request.change.check()?,
+        request.change.check(Scope::Node)?,
         is_combined(request.node_type.as_deref())?,
     );
     let node = Node::get(client, name).await?;
@@ -155,7 +156,7 @@ async fn change_properties(client: &Client, node: &Node, change: &Change) -> Res
         native.entry(key.clone()).or_default();
     }
     native.retain(|key, value| {
-        change.touches(&format!("{}{key}", node::AUX)) && node.native.properties.get(key) != Some(value)
+        change.touches(&format!("{AUX}{key}")) && node.native.properties.get(key) != Some(value)
     });
     if !native.is_empty() {
         let update = NodeChange { properties: native }.into();

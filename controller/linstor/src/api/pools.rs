@@ -10,12 +10,10 @@ use stor_api::objects::{self, PoolChange, PoolSpec, PoolState};
 use crate::client::{Client, Poll};
 use crate::input::{Flag, Input, stor_name};
 use crate::model::inventory::Inventory;
-use crate::model::node::{AUTOPLACE_TARGET, Node};
-use crate::model::pool::{
-    self, BACKING, DEFAULT_OVERSUBSCRIPTION, DISKLESS_POOL, OVERSUBSCRIPTION, Pool, PoolRecord,
-};
+use crate::model::node::Node;
+use crate::model::pool::{self, DEFAULT_OVERSUBSCRIPTION, DISKLESS_POOL, Pool, PoolRecord};
 use crate::operations::WORK_TIMEOUT;
-use crate::properties::{Change, Initial};
+use crate::properties::{BACKING, Change, Initial, OVERSUBSCRIPTION, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 pub(super) async fn list(client: &Client, node: Option<&str>, input: &Input<'_>) -> Result<Reply> {
@@ -152,7 +150,11 @@ pub(super) async fn create_on(
     if !request.shared_space.is_empty() || request.external_locking.0 {
         return Err(Error::unsupported("shared storage pools").remedy("give each node its own disks"));
     }
-    let (key, warnings, ratio) = (stor_name(name)?, check(change)?, oversubscription(change)?);
+    let (key, warnings, ratio) = (
+        stor_name(name)?,
+        change.check(Scope::NewPool)?,
+        oversubscription(change)?,
+    );
     let node = Node::get(client, node).await?;
     if pool::is_diskless(name) || Pool::find(client, node.key(), name).await?.is_some() {
         return Err(Error::new(
@@ -196,13 +198,6 @@ pub(super) async fn create_on(
     }
 }
 
-fn check(change: &Change) -> Result<Vec<Entry>> {
-    let mut warnings = change.check()?;
-    let for_pool = format!("the property {AUTOPLACE_TARGET} is stored, but has an effect only on a node");
-    warnings.extend(change.sets(AUTOPLACE_TARGET).map(|_| Entry::warning(for_pool)));
-    Ok(warnings)
-}
-
 /// The over-provisioning limit that a change sets or resets.
 fn oversubscription(change: &Change) -> Result<Option<f64>> {
     let Some(text) = change.sets(OVERSUBSCRIPTION) else {
@@ -229,7 +224,7 @@ pub(super) async fn modify(client: &Client, node: &str, name: &str, input: &Inpu
         );
     }
     let change: Change = input.body()?;
-    let warnings = check(&change)?;
+    let warnings = change.check(Scope::Pool)?;
     let pool = Pool::find(client, node, name)
         .await?
         .ok_or_else(|| pool::not_found(node, name))?

@@ -18,7 +18,7 @@ use crate::operations::deletion::{delete_volume, remove_replica};
 use crate::operations::devices::provide;
 use crate::operations::placement::{Target, place, wait_until_created};
 use crate::operations::release::{Fence, remove_devices};
-use crate::properties::{Change, Initial, POOL};
+use crate::properties::{Change, Initial, POOL, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 #[derive(Default, Deserialize)]
@@ -77,7 +77,7 @@ impl New {
                 "create a diskful or a diskless resource; the controllers make tie-breakers unnecessary",
             ));
         }
-        self.props.0.check()
+        self.props.0.check(Scope::NewResource)
     }
 }
 
@@ -279,7 +279,7 @@ pub(super) async fn modify(
     input: &Input<'_>,
 ) -> Result<Reply> {
     let change: Change = input.body()?;
-    let (warnings, definition) = (change.check()?, Definition::get(client, name).await?);
+    let (warnings, definition) = (change.check(Scope::Other)?, Definition::get(client, name).await?);
     let key = Resource::get(&definition, node)?.node;
     if let Some(number) = number.filter(|number| *number != "0") {
         return Err(no_volume(name, number));

@@ -13,7 +13,7 @@ use crate::model::inventory::Inventory;
 use crate::model::snapshot::{Snapshot, SnapshotRecord, record_name};
 use crate::model::spelling;
 use crate::operations::{DELETION_TIMEOUT, WORK_TIMEOUT};
-use crate::properties::Initial;
+use crate::properties::{Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 /// The native limit for snapshots that are taken together.
@@ -127,6 +127,8 @@ async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
                 "the snapshot is stored on every diskful node, not only on those that were named",
             ));
         }
+        entries.extend(request.props.0.check(Scope::Other)?);
+        entries.extend(request.snapshot_definition_props.0.check(Scope::Other)?);
         let mut props = request.props.to_map();
         props.extend(request.snapshot_definition_props.to_map());
         let record = SnapshotRecord {

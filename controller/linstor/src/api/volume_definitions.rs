@@ -12,7 +12,7 @@ use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
 use crate::operations::deletion::delete_volume;
 use crate::operations::release::RECONNECT_TIMEOUT;
-use crate::properties::{Change, Initial};
+use crate::properties::{Change, Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 /// Validates a size, and rounds it up as the native API will.
@@ -34,11 +34,22 @@ pub(super) fn refuse_encryption(is_requested: bool) -> Result<()> {
 pub(super) struct New {
     volume_number: Option<Number>,
     size_kib: Number,
-    pub(super) props: Initial,
+    props: Initial,
     flags: Vec<String>,
 }
 
 impl New {
+    /// Returns warnings for the properties and flags that have no effect.
+    pub(super) fn check(&self) -> Result<Vec<Entry>> {
+        let mut warnings = self.props.0.check(Scope::Definition)?;
+        if !self.flags.is_empty() {
+            warnings.push(Entry::warning(
+                "the flags of a volume definition have no effect in Stor",
+            ));
+        }
+        Ok(warnings)
+    }
+
     /// Adds the volume definition to a record. `has_volume` is whether the definition has a native volume.
     pub(super) fn add_to(&self, record: &mut DefinitionRecord, has_volume: bool) -> Result<()> {
         let exists = has_volume || record.size_kib.is_some();
@@ -94,7 +105,7 @@ pub(super) async fn create(client: &Client, name: &str, input: &Input<'_>) -> Re
         passphrase,
     } = input.body()?;
     refuse_encryption(!passphrase.is_empty())?;
-    let (warnings, definition) = (new.props.0.check()?, Definition::get(client, name).await?);
+    let (warnings, definition) = (new.check()?, Definition::get(client, name).await?);
     let has_volume = definition.volume().is_some();
     client
         .update(&definition.key, |record| new.add_to(record, has_volume))
@@ -117,7 +128,10 @@ struct Modify {
 
 pub(super) async fn modify(client: &Client, name: &str, number: &str, input: &Input<'_>) -> Result<Reply> {
     let Modify { size_kib, change } = input.body()?;
-    let (mut warnings, definition) = (change.check()?, Definition::get(client, name).await?);
+    let (mut warnings, definition) = (
+        change.check(Scope::Definition)?,
+        Definition::get(client, name).await?,
+    );
     if number != "0" || definition.size_kib().is_none() {
         return Err(not_found(name, number));
     }

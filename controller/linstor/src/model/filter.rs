@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use stor_api::name::check_property_key;
 use stor_api::objects::ClassRequest;
 
-use super::node::AUX;
 use crate::input::{Flag, Number, stor_name};
+use crate::properties::AUX;
 use crate::reply::{Code, Error, Result};
 
 /// The replica count without a `place_count`, in LINSTOR and in Stor.
@@ -30,6 +30,8 @@ pub(crate) struct Filter {
     pub(crate) layer_stack: Option<Vec<String>>,
     provider_list: Option<Vec<String>>,
     pub(crate) diskless_on_remaining: Option<Flag>,
+    #[serde(skip_serializing)]
+    diskless_type: String,
 }
 
 /// The part of a filter that a class can hold. The fields are those of the native API.
@@ -94,6 +96,7 @@ impl Filter {
             layer_stack: this.layer_stack.or(base.layer_stack),
             provider_list: this.provider_list.or(base.provider_list),
             diskless_on_remaining: this.diskless_on_remaining.or(base.diskless_on_remaining),
+            diskless_type: this.diskless_type,
         }
     }
 
@@ -124,6 +127,12 @@ impl Filter {
                 self.diskless_on_remaining == Some(Flag(true)),
                 "diskless_on_remaining",
                 "run `linstor resource make-available` where a device is needed",
+            ),
+            (
+                !self.diskless_type.is_empty(),
+                "placing diskless resources automatically",
+                "use `linstor resource make-available` for a device; two replicas need no tie-breaker, because the \
+                 controllers provide the quorum",
             ),
         ];
         if let Some((_, field, remedy)) = unsupported.into_iter().find(|(is_set, ..)| *is_set) {

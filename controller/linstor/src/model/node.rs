@@ -13,12 +13,9 @@ use stor_api::objects::{NodeDetails, NodeKind, NodeLeaving, NodeState};
 use super::{flags, spelling, uuid};
 use crate::client::{Client, Record};
 use crate::input::{Flag, Number, stor_name};
-use crate::properties::Properties;
-use crate::reply::{Code, Error, Result};
+use crate::properties::{AUTOPLACE_TARGET, AUX, Properties};
+use crate::reply::{Code, Entry, Error, Result};
 
-/// With the value `false`, the node is cordoned.
-pub(crate) const AUTOPLACE_TARGET: &str = "AutoplaceTarget";
-pub(crate) const AUX: &str = "Aux/";
 /// The port that LINSTOR's satellites listen on. Stor's satellites connect to the controllers instead.
 const SATELLITE_PORT: u64 = 3366;
 
@@ -45,6 +42,23 @@ pub(crate) struct Interface {
     pub(crate) satellite_encryption_type: Option<String>,
     /// Whether its address is that of the node.
     pub(crate) is_active: Flag,
+}
+
+impl Interface {
+    /// Returns a warning if Stor only stores the interface or its port.
+    pub(crate) fn check(&self) -> Option<Entry> {
+        // Clients always send a port. The default for TLS is the next one.
+        let is_chosen = |port: Number| ![0, SATELLITE_PORT, SATELLITE_PORT + 1].contains(&port.0);
+        let part = match self.is_active {
+            Flag(false) => "the inactive",
+            Flag(true) if self.satellite_port.is_some_and(is_chosen) => "the port of",
+            Flag(true) => return None,
+        };
+        let name = &self.name;
+        Some(Entry::warning(format!(
+            "{part} network interface {name} is stored, but has no effect in Stor"
+        )))
+    }
 }
 
 #[derive(Debug)]

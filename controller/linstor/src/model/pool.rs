@@ -7,14 +7,10 @@ use stor_api::objects::{self, PoolState};
 use super::{spelling, uuid};
 use crate::client::{Client, Record};
 use crate::input::stor_name;
-use crate::properties::Properties;
+use crate::properties::{BACKING, OVERSUBSCRIPTION, Properties};
 use crate::reply::{Code, Entry, Error, Result};
 
 pub(crate) const DISKLESS_POOL: &str = "DfltDisklessStorPool";
-/// The property with `VG/POOL` or the directory.
-pub(crate) const BACKING: &str = "StorDriver/StorPoolName";
-/// The property that is the pool's over-provisioning limit.
-pub(crate) const OVERSUBSCRIPTION: &str = "MaxOversubscriptionRatio";
 pub(crate) const DEFAULT_OVERSUBSCRIPTION: f64 = 20.0;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
