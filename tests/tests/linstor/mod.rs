@@ -11,7 +11,9 @@ mod guest;
 mod nodes;
 mod protocol;
 mod proxmox;
+mod proxmox_outages;
 mod python;
+mod settings;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -17,18 +17,18 @@ use stor_tests::{process, wait};
 
 use super::api::{Api, IN_USE, RD, RG, is_diskful};
 use super::guest::{Guest, SLOTS, verify};
-use super::{by_res, check_nothing_is_left, items, with_devices};
+use super::{by_res, check_nothing_is_left, dev, items, with_devices};
 
-const GROUP: &str = "pve_Rg";
-const DISK: &str = "pm-1a2b3c4d";
-const OTHER_DISK: &str = "vm-101-disk-0";
-const SNAPSHOT: &str = "snap_pm-1a2b3c4d_Before";
+pub(super) const GROUP: &str = "pve_Rg";
+pub(super) const DISK: &str = "pm-1a2b3c4d";
+pub(super) const OTHER_DISK: &str = "vm-101-disk-0";
+pub(super) const SNAPSHOT: &str = "snap_pm-1a2b3c4d_Before";
 const SIZE_KIB: u64 = 8192;
 
-struct Plugin<'a>(Api<'a>);
+pub(super) struct Plugin<'a>(pub(super) Api<'a>);
 
 impl<'a> Plugin<'a> {
-    fn new(cluster: &'a Cluster) -> anyhow::Result<Self> {
+    pub(super) fn new(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let api = Api::mapped(cluster)?;
         // The administrator's part, as the `linstor` command sends it.
         let filter = json!({"place_count": "2", "storage_pool_list": [POOL]});
@@ -48,7 +48,7 @@ impl<'a> Plugin<'a> {
         Ok(&self.0)
     }
 
-    fn status(&self) -> anyhow::Result<()> {
+    pub(super) fn status(&self) -> anyhow::Result<()> {
         let request = "POST /v1/queries/resource-groups/query-all-size-info";
         let all = self
             .connect()?
@@ -62,7 +62,7 @@ impl<'a> Plugin<'a> {
         Ok(())
     }
 
-    fn alloc_image(
+    pub(super) fn alloc_image(
         &self,
         name: &str,
         vmid: &str,
@@ -121,8 +121,29 @@ impl<'a> Plugin<'a> {
         Ok(images)
     }
 
+    /// Proxmox calls this before it activates a cloud-init disk, and for `qm rescan`.
+    pub(super) fn path(&self, name: &str, node: &str) -> anyhow::Result<PathBuf> {
+        let link = by_res(self.0.cluster, node, name);
+        if link.exists() {
+            return Ok(link);
+        }
+        let api = self.connect()?;
+        if api.resource(name, node)?.is_none() {
+            let request = format!("POST {RD}/{name}/resources/{node}/make-available");
+            api.call(200, &request, json!({"diskful": false}))?;
+        }
+        let view = api.get(&format!("/v1/view/resources?resources={name}&nodes={node}"))?;
+        let path = view[0]["volumes"][0]["device_path"]
+            .as_str()
+            .context("no device_path")?;
+        Ok(match path.strip_prefix("/dev/drbd/") {
+            Some(rest) => dev(api.cluster, node).join("drbd").join(rest),
+            None => path.into(),
+        })
+    }
+
     /// Returns the path that QEMU opens. The plugin does not wait for it.
-    fn activate_volume(&self, name: &str, node: &str) -> anyhow::Result<PathBuf> {
+    pub(super) fn activate_volume(&self, name: &str, node: &str) -> anyhow::Result<PathBuf> {
         let api = self.connect()?;
         let body = json!({"override_props": {"DrbdOptions/ExactSize": "False"}});
         api.call(200, &format!("PUT {RD}/{name}"), body)?;
@@ -130,7 +151,8 @@ impl<'a> Plugin<'a> {
         ensure!(definition["layer_data"][0]["type"] == "DRBD", "{definition}");
         let request = format!("POST {RD}/{name}/resources/{node}/make-available");
         api.call(200, &request, json!({"diskful": false}))?;
-        let path = by_res(api.cluster, node, name);
+        ensure!(by_res(api.cluster, node, name).exists(), "{node} has no link");
+        let path = self.path(name, node)?;
         ensure!(path.exists(), "{} does not exist", path.display());
         Ok(path)
     }
@@ -171,7 +193,7 @@ impl<'a> Plugin<'a> {
             .map(drop)
     }
 
-    fn free_image(&self, name: &str) -> anyhow::Result<()> {
+    pub(super) fn free_image(&self, name: &str) -> anyhow::Result<()> {
         self.connect()?.wait_in_use(name, &[])?;
         self.0.delete(&format!("{RD}/{name}"))
     }
@@ -200,6 +222,21 @@ fn guest_migrates_to_diskless_node_and_back() -> anyhow::Result<()> {
         plugin.migrate(guest, CLIENT, "s1")?.stop()?;
         plugin.free_image(DISK)?;
         check_nothing_is_left(cluster)
+    })
+}
+
+#[test]
+fn path_from_before_the_activation_opens_the_disk_on_every_node() -> anyhow::Result<()> {
+    with_devices("the Proxmox plugin", |cluster| {
+        let plugin = Plugin::new(cluster)?;
+        plugin.alloc_image(DISK, "100", None, "yes")?;
+        let mut history = History::new(0, SLOTS);
+        for node in super::NODES {
+            let path = plugin.path(DISK, node)?;
+            plugin.activate_volume(DISK, node)?;
+            history = Guest::start(path, history)?.stop()?;
+        }
+        plugin.free_image(DISK)
     })
 }
 
