@@ -19,7 +19,7 @@ use stor_satellite_control::engine_control::ToEngine;
 use super::device::{DeviceError, Devices as _, Teardown};
 use super::kernel::KernelDevices;
 use super::process::{self, ProcessId};
-use super::{cleanup, device_holders};
+use super::{cleanup, device_holders, fuse_keeper};
 use crate::state_dir::Paths;
 
 /// How long the engines may take to flush and exit before they are killed, and to exit after that. An engine
@@ -40,6 +40,7 @@ pub fn check(paths: &Paths, devices: &KernelDevices) -> Result<(), DeviceError> 
 pub fn remove(paths: &Paths, devices: &KernelDevices) -> Result<(), DeviceError> {
     let volumes = idle_volumes(paths, devices)?;
     for (volume, engine) in &volumes {
+        fuse_keeper::stop(paths, *volume);
         let mode = match engine {
             Some(_) => Teardown::Graceful(devices.claim(*volume)?),
             None => Teardown::Forced,

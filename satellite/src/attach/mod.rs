@@ -17,6 +17,7 @@ mod drbd_link;
 mod engine_change;
 pub mod engine_link;
 mod format;
+pub mod fuse_keeper;
 pub mod idle;
 pub mod kernel;
 pub mod keys;
@@ -229,7 +230,7 @@ impl Volumes {
         self.unstarted || self.tasks.values().any(|volume| volume.task.is_finished())
     }
 
-    /// Waits until no volume is between two engines, when only this process keeps its device alive. No
+    /// Waits until no volume is between two engines, when its I/O would wait for the next agent. No
     /// handover starts while the returned guard exists.
     pub async fn finish_handovers(&self) -> Option<OwnedRwLockWriteGuard<()>> {
         let exclusive = Arc::clone(&self.context.handovers).write_owned();

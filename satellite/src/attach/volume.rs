@@ -183,6 +183,8 @@ pub(super) struct VolumeTask {
     last_failure: String,
     connection: Option<Arc<OwnedFd>>,
     connection_epoch: Option<Epoch>,
+    /// A [`super::fuse_keeper`] also holds `connection`.
+    has_keeper: bool,
     /// The record of the most recently started secondary engine, if any.
     secondary: Option<SecondaryRecord>,
     device: Device,
@@ -261,6 +263,7 @@ impl VolumeTask {
             last_failure: String::new(),
             connection: None,
             connection_epoch: None,
+            has_keeper: false,
             secondary,
             device: Device::Unknown,
             device_path: None,
@@ -300,6 +303,7 @@ impl VolumeTask {
         if adopted.is_none() {
             self.change.found_no_engine();
         }
+        self.recover_connection().await;
         self.apply_desired();
         if let Some(process) = adopted {
             tracing::info!(volume = %self.volume, %process, "adopted the volume's running engine");
@@ -311,6 +315,7 @@ impl VolumeTask {
                 let now = Instant::now();
                 self.sync_configuration();
                 let change_due = self.advance_change(now);
+                self.stop_unneeded_keeper();
                 match next_step::next(&self.facts(), now) {
                     Step::Wait(until) => {
                         let drbd_due = self.advance_drbd(now);

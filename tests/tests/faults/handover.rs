@@ -181,31 +181,52 @@ fn failing_engine_is_reverted_and_the_volume_stays_on_the_previous_build() -> an
     })
 }
 
+fn crash_at_every_step(cluster: &Cluster, volume: Volume<'_>, writer: &Writer) -> anyhow::Result<()> {
+    restart_outdating(cluster, volume, CLIENT, &[NEW_BUILD])?;
+    for point in [
+        "handover-checked",
+        "handover-recorded",
+        "epoch.new",
+        "engine-spawned",
+        "change.json.new 2",
+    ] {
+        let satellite = cluster.pid(CLIENT).context("the satellite is not running")?;
+        cluster.crash_at(CLIENT, point)?;
+        storctl(cluster, &format!("{UPGRADE} --no-wait"))?;
+        wait::until(wait::LONG, point, || Ok(process::has_exited(satellite)))?;
+        cluster.start_one(CLIENT, &[NEW_BUILD])?;
+        storctl(cluster, UPGRADE)?;
+        ensure!(runs_new_build(volume, CLIENT)?, "{point}");
+        writer.wait_for(REQUESTS_PER_STEP)?;
+        storctl(cluster, ROLLBACK)?;
+        ensure!(!runs_new_build(volume, CLIENT)?, "{point}");
+    }
+    Ok(())
+}
+
 #[test]
 fn satellite_crash_at_any_step_loses_no_write() -> anyhow::Result<()> {
     cluster::with_failpoints(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Reconnect)?;
-        restart_outdating(cluster, volume, CLIENT, &[NEW_BUILD])?;
-        for point in [
-            "handover-checked",
-            "handover-recorded",
-            "epoch.new",
-            "engine-spawned",
-            "change.json.new 2",
-        ] {
-            let satellite = cluster.pid(CLIENT).context("the satellite is not running")?;
-            cluster.crash_at(CLIENT, point)?;
-            storctl(cluster, &format!("{UPGRADE} --no-wait"))?;
-            wait::until(wait::LONG, point, || Ok(process::has_exited(satellite)))?;
-            cluster.start_one(CLIENT, &[NEW_BUILD])?;
-            storctl(cluster, UPGRADE)?;
-            ensure!(runs_new_build(volume, CLIENT)?, "{point}");
-            writer.wait_for(REQUESTS_PER_STEP)?;
-            storctl(cluster, ROLLBACK)?;
-            ensure!(!runs_new_build(volume, CLIENT)?, "{point}");
-        }
+        crash_at_every_step(cluster, volume, &writer)?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn fuse_device_survives_a_satellite_crash_at_any_step() -> anyhow::Result<()> {
+    with_fuse(|cluster, volume| {
+        let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        crash_at_every_step(cluster, volume, &writer)?;
+        wait::until(wait::LONG, "every keeper has exited", || {
+            let mut lines = process::all_of(&cluster.dir())
+                .into_iter()
+                .map(process::command_line);
+            Ok(!lines.any(|line| String::from_utf8_lossy(&line).contains("keep-fuse")))
+        })?;
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

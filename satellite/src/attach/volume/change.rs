@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::key::KeyState;
 use super::preparation::{self, Preparation};
 use super::{Running, VolumeTask};
-use crate::attach::Context;
 use crate::attach::builds::{Build, Program};
 use crate::attach::engine_change::record::{Phase, Record};
 use crate::attach::engine_change::{self, Engine, Facts, OBSTACLE_TIMEOUT, PROBATION, Stage, Step};
 use crate::attach::next_step::Goal;
+use crate::attach::{Context, fuse_keeper};
 use crate::desired::{EngineChange, Target};
 
 /// Maximum number of connections held between two engines. It equals an engine's limit.
@@ -284,6 +284,13 @@ impl VolumeTask {
         let Ok(handover) = Arc::clone(&self.context.handovers).try_read_owned() else {
             return self.conclude(Phase::Impossible("the satellite is stopping".to_owned()));
         };
+        if let Some(connection) = &self.connection {
+            self.has_keeper = true;
+            if let Err(error) = fuse_keeper::start(&self.context, self.volume, connection) {
+                let reason = format!("cannot start the process that keeps the fuse device open: {error}");
+                return self.conclude(Phase::Impossible(reason));
+            }
+        }
         let change = &mut self.change;
         change.handover = Some(handover);
         if let Some(Ok(previous)) = change.prepared.take() {
@@ -306,6 +313,24 @@ impl VolumeTask {
             self.send(&ToEngine::HandOver);
         } else {
             self.kill(now, "it cannot hand over in order");
+        }
+    }
+
+    /// Takes over the FUSE connection of an agent that was killed during a switch.
+    pub(super) async fn recover_connection(&mut self) {
+        if let Some(connection) = fuse_keeper::fetch(&self.context.paths, self.volume).await {
+            (self.connection, self.has_keeper) = (Some(Arc::new(connection)), true);
+            self.connection_epoch = Some(self.used_epoch);
+        }
+    }
+
+    /// Stops the keeper once an engine holds the connection for good, or the device has to fail.
+    pub(super) fn stop_unneeded_keeper(&mut self) {
+        let serves = |running: &Running| running.served && running.stopping.is_none();
+        let is_settled = !self.change.is_switching() && self.running.as_ref().is_some_and(serves);
+        if self.has_keeper && (is_settled || self.connection.is_none()) {
+            self.has_keeper = false;
+            fuse_keeper::stop(&self.context.paths, self.volume);
         }
     }
 
