@@ -16,7 +16,7 @@ use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
 use stor_replication::resync_queue::DEFAULT_SLOTS;
 use stor_satellite::agent::{self, AgentError, Options, ShutdownMode};
-use stor_satellite::attach::transports;
+use stor_satellite::attach::{fuse_keeper, transports};
 use stor_satellite::freeze::guard;
 use stor_satellite_control::engine_control::NbdConnection;
 use stor_satellite_server::replica_server::MAX_DATA_THREADS;
@@ -75,6 +75,9 @@ enum Command {
     /// Freeze a file system for a snapshot. The agent starts this command; do not run it manually.
     #[command(hide = true)]
     Freeze(guard::Args),
+    /// Hold a FUSE connection between two engines. The agent starts this command; do not run it manually.
+    #[command(hide = true)]
+    KeepFuse { socket: PathBuf },
 }
 
 #[derive(Args, Debug)]
@@ -255,7 +258,7 @@ fn main() -> ExitCode {
     // The agent's children have no settings, and must start even while the configuration file is being edited.
     let is_child = arguments
         .get(1)
-        .is_some_and(|word| word == "engine" || word == "freeze");
+        .is_some_and(|word| word == "engine" || word == "freeze" || word == "keep-fuse");
     let arguments = if is_child {
         Ok(Arguments::without_file(arguments))
     } else {
@@ -279,6 +282,7 @@ fn main() -> ExitCode {
         Command::Probe(probe) => probe.run(),
         Command::Reset(reset) => reset.run(),
         Command::Freeze(args) => guard::run(&args).map_err(Into::into),
+        Command::KeepFuse { socket } => fuse_keeper::run(&socket).map_err(Into::into),
         Command::Check => print_findings(),
         Command::Run(run) => run_agent(*run),
         Command::Engine(engine) => run_engine(&engine),
