@@ -8,9 +8,11 @@
 //! Both plugins are stateless: a retried call is answered from the current state of the system.
 
 mod controller;
+mod failover;
 mod fields;
 mod identity;
 mod key_secret;
+mod kubernetes;
 mod node;
 mod operation_lock;
 mod probe;
@@ -20,6 +22,7 @@ mod unix_channel;
 mod volume_capability;
 mod wait;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -33,6 +36,7 @@ use stor_host::logging;
 use stor_input::duration;
 
 use crate::controller::ApiClient;
+use crate::failover::Failover;
 
 /// Number of runtime threads. Two are enough because calls spend most of their time waiting.
 const WORKERS: usize = 2;
@@ -107,7 +111,7 @@ struct ControllerArgs {
     token_file: Option<PathBuf>,
     /// CA bundle for verifying controllers behind a proxy.
     #[arg(long, env = "STOR_CA_FILE", value_name = "FILE")]
-    ca_file: Option<PathBuf>,
+    ca_file: Option<OsString>,
     /// Stor tenant of this Kubernetes cluster. Used as the prefix of its volume names.
     #[arg(long, env = "STOR_TENANT", value_name = "NAME", value_parser = tenant)]
     tenant: String,
@@ -115,6 +119,9 @@ struct ControllerArgs {
     /// fenced from the volume.
     #[arg(long, env = "STOR_CUT_OFF_SECONDS", value_name = "N", default_value_t = 60, value_parser = duration::seconds)]
     cut_off_seconds: u64,
+    /// Move pods away from nodes that Kubernetes and Stor both see as down. Uses the pod's service account.
+    #[arg(long, env = "STOR_FAILOVER")]
+    failover: bool,
     /// Enable zone topology: if a class keeps the replicas in one zone, create them in the zone of the pod.
     #[arg(long, env = "STOR_TOPOLOGY")]
     topology: bool,
@@ -213,7 +220,11 @@ fn client(args: &ControllerArgs) -> anyhow::Result<ApiClient> {
     Ok(ApiClient::new(Options {
         urls: args.urls.clone(),
         token_file: args.token_file.clone(),
-        ca_file: args.ca_file.clone(),
+        ca_file: args
+            .ca_file
+            .as_ref()
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from),
         timeout: API_REQUEST_TIMEOUT,
     })?)
 }
@@ -234,8 +245,17 @@ fn run(command: Command) -> anyhow::Result<()> {
                     topology: args.topology,
                     max_volumes: Some(args.max_volumes).filter(|max| *max > 0),
                 };
-                let controller = controller::Controller::new(client, args.tenant, options);
-                serve::controller(&args.common.socket.endpoint, &args.common.driver, controller).await
+                let Common { socket, driver } = &args.common;
+                let controller = controller::Controller::new(client.clone(), args.tenant.clone(), options);
+                let serving = serve::controller(&socket.endpoint, driver, controller);
+                if !args.failover {
+                    return serving.await;
+                }
+                let failover = Failover::new(client, driver, &args.tenant)?;
+                tokio::select! {
+                    result = serving => result,
+                    never = failover.run() => match never {},
+                }
             }
             Command::Node(args) => {
                 let limits = node::Limits {
@@ -253,4 +273,15 @@ fn run(command: Command) -> anyhow::Result<()> {
     // unresponsive.
     runtime.shutdown_background();
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_ca_file_means_none() {
+        let words = "stor-csi controller --url unix:/absent.sock --tenant kc1 --ca-file=";
+        check(&Cli::try_parse_from(words.split(' ')).unwrap().command).unwrap();
+    }
 }

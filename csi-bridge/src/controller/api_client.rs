@@ -29,7 +29,7 @@ impl ApiClient {
     }
 
     /// Returns a client for the current files. While they are invalid, the previous client stays in use.
-    pub(super) fn current(&self) -> Client {
+    pub(crate) fn current(&self) -> Client {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let (known, client) = &mut *loaded;
         // The hashes are taken first, so that a change in between causes another reload.

@@ -1,0 +1,54 @@
+//! Access to the API of the Kubernetes cluster in which the controller plugin runs.
+
+pub(crate) mod election;
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, Client, Config};
+
+/// Creates a client with the pod's service account. Does not connect.
+///
+/// A kubeconfig file is never used: it could name another cluster, whose nodes have the same names.
+pub(crate) fn client() -> anyhow::Result<Client> {
+    let config = Config::incluster().context(
+        "cannot find the Kubernetes API; run the driver in a pod with a service account token, or turn off \
+         `failover`",
+    )?;
+    Client::try_from(config).context("cannot create a client for the Kubernetes API")
+}
+
+/// Logs a warning, and records it as an event of `object` if Kubernetes accepts it.
+pub(crate) async fn warn(client: &Client, object: &ObjectReference, reason: &str, message: String) {
+    let namespace = object.namespace.as_deref().unwrap_or("default");
+    tracing::warn!(namespace, object = object.name.as_deref(), reason, "{message}");
+    let now = Time(jiff::Timestamp::now());
+    let event = Event {
+        metadata: ObjectMeta {
+            generate_name: Some("stor-".to_owned()),
+            ..ObjectMeta::default()
+        },
+        involved_object: object.clone(),
+        type_: Some("Warning".to_owned()),
+        reason: Some(reason.to_owned()),
+        message: Some(message),
+        source: Some(EventSource {
+            component: Some("stor-csi".to_owned()),
+            host: None,
+        }),
+        count: Some(1),
+        first_timestamp: Some(now.clone()),
+        last_timestamp: Some(now),
+        ..Event::default()
+    };
+    let events = Api::namespaced(client.clone(), namespace);
+    if let Err(error) = events.create(&PostParams::default(), &event).await {
+        tracing::warn!(%error, "cannot record the event");
+    }
+}
+
+/// Whether a write failed because its object was created, changed or deleted since it was read.
+pub(crate) fn is_outdated(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409))
+}
