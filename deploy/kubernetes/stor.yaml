@@ -20,7 +20,7 @@ metadata:
     app.kubernetes.io/instance: stor
     app.kubernetes.io/version: "0.2.0"
 ---
-# Permissions for the Kubernetes CSI sidecars. Stor's own processes do not call the Kubernetes API.
+# Permissions for the Kubernetes CSI sidecars and for failover.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -53,6 +53,13 @@ rules:
     verbs: [get, list, watch, patch]
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
+    verbs: [patch]
+  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [delete]
+  - apiGroups: [""]
+    resources: [nodes/status]
     verbs: [patch]
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
@@ -234,6 +241,15 @@ spec:
       serviceAccountName: stor-controller
       nodeSelector:
         kubernetes.io/os: linux
+      tolerations:
+        - effect: NoExecute
+          key: node.kubernetes.io/not-ready
+          operator: Exists
+          tolerationSeconds: 10
+        - effect: NoExecute
+          key: node.kubernetes.io/unreachable
+          operator: Exists
+          tolerationSeconds: 10
       priorityClassName: system-cluster-critical
       affinity:
         nodeAffinity:
@@ -264,6 +280,7 @@ spec:
             - {name: STOR_TOKEN_FILE, value: /etc/stor/token}
             - {name: STOR_CUT_OFF_SECONDS, value: "60"}
             - {name: STOR_MAX_VOLUMES, value: "0"}
+            - {name: STOR_FAILOVER, value: "true"}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20
@@ -324,7 +341,7 @@ metadata:
 spec:
   attachRequired: true
   podInfoOnMount: false
-  fsGroupPolicy: ReadWriteOnceWithFSType
+  fsGroupPolicy: File
   seLinuxMount: true
   storageCapacity: false
   volumeLifecycleModes: [Persistent]

@@ -48,6 +48,11 @@ controller:
   tolerations: []
   affinity: {}
 
+# When Kubernetes and Stor both see a node as down, fence its volumes and delete their pods, so that they start
+# elsewhere. A pod opts out with the annotation `stor.dev/failover: "false"`. See docs/admin/kubernetes.md.
+failover:
+  enabled: true
+
 node:
   priorityClassName: system-node-critical
   # Transports that a node may use to expose volumes; the first one that works is used. If empty: ublk, nbd,
@@ -55,6 +60,9 @@ node:
   transports: ""
   # Maximum number of volumes per node; 0 for no limit.
   maxVolumes: 0
+  # Number or percentage of node pods that may be down during an upgrade. If empty: 10%, plus the nodes that
+  # are not ready when Helm runs.
+  maxUnavailable: ""
   # Seconds that a terminating pod waits for an unresponsive volume. After that, data that the pod has not
   # synced is lost.
   unmountSeconds: 300

@@ -66,3 +66,8 @@ yes
 {{- end -}}
 {{ toJson (dict "classes" $classes) }}
 {{- end -}}
+
+{{/* Whether failover is on. It also is if the value is absent. */}}
+{{- define "stor.failover" -}}
+{{- if dig "enabled" true (.Values.failover | default dict) }}yes{{ end -}}
+{{- end -}}

@@ -10,7 +10,14 @@
 {{- $root := index . 0 -}}
 {{- $values := get $root.Values (index . 1) -}}
 nodeSelector: {{- toYaml (merge (dict) ($values.nodeSelector | default dict) (dict "kubernetes.io/os" "linux")) | nindent 2 }}
-{{- with $values.tolerations }}
+{{- $tolerations := $values.tolerations | default list }}
+{{- if and (eq (index . 1) "controller") (include "stor.failover" $root) }}
+{{- /* If all controller pods are on the dead node, failover waits for a replacement: by default, five minutes. */}}
+{{- range list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
+{{- $tolerations = append $tolerations (dict "key" . "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 10) }}
+{{- end }}
+{{- end }}
+{{- with $tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with include "stor.priorityClass" . }}
@@ -19,6 +26,16 @@ priorityClassName: {{ . }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
+
+{{/* Kubernetes counts the pods of dead nodes as unavailable, so without an allowance they would block a rollout. */}}
+{{- define "stor.maxUnavailable" -}}
+{{- $nodes := (lookup "v1" "Node" "" "").items | default list -}}
+{{- $down := 0 -}}
+{{- range $nodes }}{{ range .status.conditions -}}
+{{- if and (eq .type "Ready") (ne .status "True") }}{{ $down = add1 $down }}{{ end -}}
+{{- end }}{{ end -}}
+{{- if $down }}{{ add $down (div (add (len $nodes) 9) 10) }}{{ else }}10%{{ end -}}
 {{- end -}}
 
 {{- define "stor.nodeAffinity" -}}

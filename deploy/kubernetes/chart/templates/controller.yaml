@@ -48,6 +48,9 @@ spec:
             - {name: STOR_TOKEN_FILE, value: /etc/stor/token}
             - {name: STOR_CUT_OFF_SECONDS, value: {{ .Values.controller.cutOffSeconds | quote }}}
             - {name: STOR_MAX_VOLUMES, value: {{ .Values.node.maxVolumes | quote }}}
+            {{- if include "stor.failover" . }}
+            - {name: STOR_FAILOVER, value: "true"}
+            {{- end }}
             {{- if .Values.topology }}
             - {name: STOR_TOPOLOGY, value: "true"}
             {{- end }}

@@ -8,7 +8,12 @@ metadata:
 spec:
   attachRequired: true
   podInfoOnMount: false
-  fsGroupPolicy: ReadWriteOnceWithFSType
+  {{- /* Older API servers may reject a change of the policy, which would fail the upgrade. */}}
+  {{- $existing := dict }}
+  {{- if semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version }}
+  {{- $existing = lookup "storage.k8s.io/v1" "CSIDriver" "" .Values.driver }}
+  {{- end }}
+  fsGroupPolicy: {{ dig "spec" "fsGroupPolicy" "File" $existing }}
   seLinuxMount: true
   storageCapacity: {{ .Values.topology }}
   volumeLifecycleModes: [Persistent]

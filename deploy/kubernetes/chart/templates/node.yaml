@@ -11,7 +11,7 @@ spec:
     matchLabels: {{- include "stor.is" . | nindent 6 }}
       app.kubernetes.io/component: node
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 10%}
+    rollingUpdate: {maxUnavailable: {{ .Values.node.maxUnavailable | default (include "stor.maxUnavailable" .) }}}
   template:
     metadata:
       labels: {{- include "stor.labels" . | nindent 8 }}

@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "stor.labels" . | nindent 4 }}
 ---
-# Permissions for the Kubernetes CSI sidecars. Stor's own processes do not call the Kubernetes API.
+# Permissions for the Kubernetes CSI sidecars and for failover.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -37,6 +37,15 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  {{- if include "stor.failover" . }}
+  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [delete]
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
+  {{- end }}
   {{- if .Values.snapshots.enabled }}
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
