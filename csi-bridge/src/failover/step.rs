@@ -64,7 +64,10 @@ impl Failover {
         if !plan.fence.is_subset(&previous.fence) {
             let count = plan.fence.len();
             let message = match &fenced {
-                Ok(_) => format!("The node is down. Stor is fencing {count} of its volumes."),
+                Ok(_) => format!(
+                    "The node is down. Stor is fencing {count} of its volumes. If a pod does not move, run \
+                     `storctl volume describe` for its volumes."
+                ),
                 Err(error) => format!("The node is down, but Stor {error:#}"),
             };
             warn(&self.kubernetes, &node.object_ref(&()), "Fencing", message).await;

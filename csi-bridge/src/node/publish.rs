@@ -73,6 +73,16 @@ impl Node {
         let _guards = (self.lock_volume(volume)?, self.lock_path(&target)?);
         self.unmounts.wait_for_pending(volume, staging, until).await?;
         self.unmounts.wait_for_pending(volume, &target, until).await?;
+        let condition = self.satellite.condition(volume).await?.unwrap_or_default();
+        // Only the kubelet's own staging has the key.
+        if condition.locked {
+            return Err(not_staged_error(volume, staging));
+        }
+        // The mount from before a fence keeps the satellite from creating the new device.
+        if condition.fenced && access.mount.is_some() {
+            self.remounts().insert(volume.to_owned());
+            return Ok(Publication::NeedsRemount);
+        }
         let device = self.satellite.device(volume, until).await?;
         let read_only = request.readonly || access.read_only;
         if access.mount.is_none() {
@@ -91,10 +101,7 @@ impl Node {
         }
         let staged = mounts::at(staging).map_err(|error| mount_table_error(&error))?;
         if staged.is_none_or(|existing| existing.device != device.number) {
-            return Err(Status::failed_precondition(format!(
-                "volume {volume} is not staged at {}: stop all its pods on this node, then start them again",
-                staging.display()
-            )));
+            return Err(not_staged_error(volume, staging));
         }
         if self.needs_remount(volume, device.number, staging, until).await? {
             self.remounts().insert(volume.to_owned());
@@ -185,6 +192,13 @@ impl Node {
         }
         Ok(signed(device.size))
     }
+}
+
+fn not_staged_error(volume: &str, staging: &Path) -> Status {
+    Status::failed_precondition(format!(
+        "volume {volume} is not staged at {}: stop all its pods on this node, then start them again",
+        staging.display()
+    ))
 }
 
 fn publish_error(volume: &str, target: &Path, error: &io::Error) -> Status {

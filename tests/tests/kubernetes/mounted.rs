@@ -70,6 +70,26 @@ fn dead_file_system_is_reported_and_mounted_again() -> anyhow::Result<()> {
 }
 
 #[test]
+fn next_pod_after_a_fence_needs_no_staging() -> anyhow::Result<()> {
+    with_mounts("fenced file systems", |cluster| {
+        let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
+        let claim = kubernetes.claim("db", SIZE, Access::files("ext4"))?;
+        let old = claim.pod(0, "old")?;
+        fs::write(old.path.join("data"), "synced")?;
+        sync(&old)?;
+        crate::backups::storctl(cluster, &format!("volume detach {} --force --yes", claim.id()))?;
+        old.unpublish()?;
+        claim.attach(0, false)?;
+        let new = claim.pending_pod(0, "new")?;
+        wait::that(wait::LONG, "the volume is published", || {
+            Ok(new.publish().map_err(|error| error.to_string()))
+        })?;
+        ensure!(fs::read_to_string(new.path.join("data"))? == "synced");
+        new.stop()
+    })
+}
+
+#[test]
 fn trimming_frees_deleted_files_despite_driver_restarts() -> anyhow::Result<()> {
     with_mounts("trimming", |cluster| {
         let settings = Settings {
