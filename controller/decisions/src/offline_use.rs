@@ -12,8 +12,10 @@ use crate::observed::Observations;
 /// What an offline node does with a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OfflineUse {
-    /// Its engine is gone or cut off, or its device was idle and nothing is written.
+    /// Its engine is gone or cut off.
     Unused,
+    /// Its engine runs and writes nothing. Its device was idle, but may have been opened since.
+    Idle,
     /// Its engine runs, and its device may be open.
     Running,
     /// Its engine writes to the replicas.
@@ -38,7 +40,7 @@ pub fn of(volume: &Volume, node: &str, observed: &Observations) -> Option<Offlin
         _ if is_disconnected => OfflineUse::Unused,
         EngineActivity::Unspecified => return None,
         EngineActivity::Silent => OfflineUse::Unused,
-        EngineActivity::Running if last_use(volume, node, observed) == DeviceUse::Idle => OfflineUse::Unused,
+        EngineActivity::Running if last_use(volume, node, observed) == DeviceUse::Idle => OfflineUse::Idle,
         EngineActivity::Writing if is_primary => OfflineUse::Writing,
         EngineActivity::Running | EngineActivity::Writing => OfflineUse::Running,
     })

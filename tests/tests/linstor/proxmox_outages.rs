@@ -163,6 +163,37 @@ fn idle_devices_of_a_host_that_is_down_block_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
+fn idle_device_is_taken_for_a_change_only_if_its_engine_is_gone() -> anyhow::Result<()> {
+    with_guest(|cluster, plugin, guest| {
+        guest.stop()?;
+        plugin.0.wait_in_use(DISK, &[])?;
+        cluster.kill(&["s1"])?;
+        cluster.wait_node("s1", NodeState::Offline)?;
+        let deletion = plugin.0.call(200, &format!("DELETE {RD}/{OTHER_DISK}"), "");
+        check_refused(&deletion, "may be using")?;
+
+        cluster.start_again(&["s1"])?;
+        cluster.wait_node("s1", NodeState::Online)?;
+        shut_down(cluster, "s1")?;
+        wait::until(wait::LONG, "the engines are gone", || {
+            let gone = |name| {
+                let volume = cluster.run(cluster.client().volume_details(name))?;
+                anyhow::Ok(volume.offline_unused == ["s1"] && volume.offline_running.is_empty())
+            };
+            Ok(gone(DISK)? && gone(OTHER_DISK)?)
+        })?;
+        let snapshots = format!("{RD}/{DISK}/snapshots");
+        plugin
+            .0
+            .call(201, &format!("POST {snapshots}"), json!({"name": SNAPSHOT}))?;
+        let resize = format!("PUT {RD}/{OTHER_DISK}/volume-definitions/0");
+        plugin.0.call(200, &resize, json!({"size_kib": 1 << 20}))?;
+        cluster.start_again(&["s1"])?;
+        plugin.0.delete(&format!("{snapshots}/{SNAPSHOT}"))
+    })
+}
+
+#[test]
 fn device_that_is_deactivated_during_a_switchover_does_not_return() -> anyhow::Result<()> {
     with_guest(|cluster, plugin, guest| {
         let (volume, dir) = (Volume::of(cluster, DISK), cluster.dir());

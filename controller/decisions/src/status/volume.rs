@@ -24,9 +24,13 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     );
     details.open_on = drbd_device::nodes_with_use(row, DeviceUse::Open, observed);
     details.idle_on = drbd_device::nodes_with_use(row, DeviceUse::Idle, observed);
-    details.offline_running = offline_use::nodes(row, &[OfflineUse::Running, OfflineUse::Writing], observed);
+    details.offline_running = offline_use::nodes(
+        row,
+        &[OfflineUse::Idle, OfflineUse::Running, OfflineUse::Writing],
+        observed,
+    );
     details.offline_writing = offline_use::nodes(row, &[OfflineUse::Writing], observed);
-    details.offline_unused = offline_use::nodes(row, &[OfflineUse::Unused], observed);
+    details.offline_unused = offline_use::nodes(row, &[OfflineUse::Unused, OfflineUse::Idle], observed);
     let is_growing = |node: &&String| {
         let engine = observed
             .node(node)

@@ -12,6 +12,7 @@ use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::inventory::Inventory;
 use crate::model::snapshot::{Snapshot, SnapshotRecord, record_name};
 use crate::model::spelling;
+use crate::operations::release::release_dead_hosts;
 use crate::operations::{DELETION_TIMEOUT, WORK_TIMEOUT};
 use crate::properties::{Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
@@ -129,6 +130,7 @@ async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
         }
         entries.extend(request.props.0.check(Scope::Other)?);
         entries.extend(request.snapshot_definition_props.0.check(Scope::Other)?);
+        release_dead_hosts(client, &definition).await?;
         let mut props = request.props.to_map();
         props.extend(request.snapshot_definition_props.to_map());
         let record = SnapshotRecord {

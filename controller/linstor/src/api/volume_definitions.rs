@@ -11,7 +11,7 @@ use crate::input::{Input, Number};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
 use crate::operations::deletion::delete_volume;
-use crate::operations::release::RECONNECT_TIMEOUT;
+use crate::operations::release::{RECONNECT_TIMEOUT, release_dead_hosts};
 use crate::properties::{Change, Initial, Scope};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
@@ -161,6 +161,7 @@ async fn resize(client: &Client, definition: &Definition, bytes: u64) -> Result<
         .api
         .send(calls::change_volume(&definition.key, &change))
         .await?;
+    release_dead_hosts(client, definition).await?;
     let mut poll = Poll::new(WORK_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;

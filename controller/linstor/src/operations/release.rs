@@ -41,7 +41,8 @@ impl Fence {
     fn objection(self, volume: &VolumeDetails, node: &String) -> Option<&'static str> {
         match self {
             Self::Always => None,
-            _ if volume.offline_unused.contains(node) => None,
+            _ if is_engine_gone(volume, node) => None,
+            Self::UnlessWriting | Self::UnlessRunning if volume.offline_unused.contains(node) => None,
             _ if volume.offline_writing.contains(node) => Some("It still writes to the replicas."),
             Self::UnlessRunning | Self::IfUnused if volume.offline_running.contains(node) => {
                 Some("Its engine still runs.")
@@ -57,6 +58,26 @@ impl Fence {
             Self::UnlessWriting | Self::UnlessRunning => None,
         }
     }
+}
+
+fn is_engine_gone(volume: &VolumeDetails, node: &String) -> bool {
+    volume.offline_unused.contains(node) && !volume.offline_running.contains(node)
+}
+
+/// Removes the devices of dead hosts, so that another engine can take a snapshot or grow the volume.
+pub(crate) async fn release_dead_hosts(client: &Client, definition: &Definition) -> Result<()> {
+    let Some(volume) = definition
+        .volume()
+        .filter(|volume| !volume.offline_unused.is_empty())
+    else {
+        return Ok(());
+    };
+    let is_dead = |one: &Attachment| {
+        one.shared && one.state == AttachmentState::Unknown && is_engine_gone(volume, &one.node)
+    };
+    release(client, definition, is_dead, Fence::IfUnused)
+        .await
+        .map(drop)
 }
 
 pub(super) fn allows_two_primaries(properties: &Properties) -> bool {
