@@ -35,6 +35,7 @@ use super::device::{
 };
 use super::device_holders::{ensure_not_open, users};
 use super::drbd_link::{self, DrbdLinks};
+use super::loop_record;
 use super::nbd::NbdDevices;
 use super::ublk::UblkDevices;
 use crate::state_dir::Paths;
@@ -100,8 +101,22 @@ impl KernelDevices {
     }
 
     fn loops(&self, volume: VolumeId) -> Result<Vec<LoopDevice>, DeviceError> {
-        let file = self.file(volume)?;
-        loopdev::find(&file).map_err(|error| failed("find the loop devices of", &file, error))
+        Ok(self.loops_and_file(volume)?.0)
+    }
+
+    /// Returns the volume's loop devices, and the path that the kernel reports for their backing file.
+    fn loops_and_file(&self, volume: VolumeId) -> Result<(Vec<LoopDevice>, PathBuf), DeviceError> {
+        let find = |file: &Path| {
+            loopdev::find(file).map_err(|error| failed("find the loop devices of", file, error))
+        };
+        let mut file = self.file(volume)?;
+        let mut devices = find(&file)?;
+        if devices.is_empty() {
+            file = Path::new("/").join(FILE);
+            devices = find(&file)?;
+            devices.retain(|device| loop_record::matches(&self.paths, volume, device.number));
+        }
+        Ok((devices, file))
     }
 
     fn link_path(&self, name: &str) -> Result<PathBuf, DeviceError> {
@@ -301,6 +316,7 @@ impl Devices for KernelDevices {
         self.link_path(name)?;
         let existing = self.loops(volume)?.into_iter().next();
         let device = existing.map_or_else(|| self.create_loop(volume, sector_size, read_only), Ok)?;
+        loop_record::store(&self.paths, volume, device.number);
         if !device.direct_io {
             tracing::warn!(%volume, device = %device.path.display(), "the loop device does not use direct I/O and will use more memory");
         }
@@ -377,7 +393,7 @@ impl Devices for KernelDevices {
         self.nbd.take_down(volume, &mut how, &unlink)?;
         self.ublk.take_down(volume, &mut how, &unlink)?;
         let force = matches!(how, Teardown::Forced);
-        let (devices, file) = (self.loops(volume)?, self.file(volume)?);
+        let (devices, file) = self.loops_and_file(volume)?;
         if force {
             self.drbd.remove(volume)?;
         }
@@ -412,6 +428,7 @@ impl Devices for KernelDevices {
                 Err(error) => return Err(DeviceError::Failed(error.to_string())),
             }
         }
+        loop_record::remove(&self.paths, volume)?;
         let removed = self.paths.remove_mount_point(volume);
         removed.map_err(|error| DeviceError::Failed(error.to_string()))
     }

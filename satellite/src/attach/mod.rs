@@ -21,6 +21,7 @@ pub mod fuse_keeper;
 pub mod idle;
 pub mod kernel;
 pub mod keys;
+mod loop_record;
 mod nbd;
 pub mod next_step;
 pub mod process;
