@@ -132,24 +132,7 @@ fn unauthorized_clients_cannot_read_or_modify_replica() -> anyhow::Result<()> {
         );
         ensure!(log.contains("did not present a valid node certificate"), "{log}");
 
-        // An unprivileged local user cannot connect to any socket: not the satellites' local API, the
-        // engines' sockets or the controller's API socket.
-        let sockets = connect_sockets_unprivileged(&cluster.dir())?;
-        for program in ["local.sock", "engine", "api.sock"] {
-            let named = |path: &Path| path.to_string_lossy().contains(program);
-            ensure!(
-                sockets.iter().any(|(path, _)| named(path)),
-                "no {program} in {sockets:?}"
-            );
-        }
-        for (socket, outcome) in &sockets {
-            let denied = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
-            ensure!(
-                outcome.as_ref().is_err_and(denied),
-                "{}: {outcome:?}",
-                socket.display()
-            );
-        }
+        check_sockets_are_private(cluster)?;
 
         writer.wait_for(200)?;
         let now = volume.get()?;
@@ -162,6 +145,31 @@ fn unauthorized_clients_cannot_read_or_modify_replica() -> anyhow::Result<()> {
         other.detach(CLIENT)?;
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
+}
+
+/// Another local user cannot connect to the satellites' local API, the engines' sockets or the controller's API.
+fn check_sockets_are_private(cluster: &Cluster) -> anyhow::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        stor_tests::skip::skipped("connections of another user", "root");
+        return Ok(());
+    }
+    let sockets = connect_sockets_unprivileged(&cluster.dir())?;
+    for program in ["local.sock", "engine", "api.sock"] {
+        let named = |path: &Path| path.to_string_lossy().contains(program);
+        ensure!(
+            sockets.iter().any(|(path, _)| named(path)),
+            "no {program} in {sockets:?}"
+        );
+    }
+    for (socket, outcome) in &sockets {
+        let denied = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
+        ensure!(
+            outcome.as_ref().is_err_and(denied),
+            "{}: {outcome:?}",
+            socket.display()
+        );
+    }
+    Ok(())
 }
 
 /// Restarts a satellite with its clock one day ahead of the controllers'.
