@@ -22,6 +22,8 @@ use crate::rebuild::client::SourceClient;
 
 /// The delay before the first retry, and the limit up to which it doubles.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(5));
+/// Time for the leader to record damage before it is repaired. Otherwise only the pool's counters would show it.
+const REPAIR_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Kind {
@@ -242,6 +244,7 @@ impl Job {
     }
 
     fn repair(&self, spec: &RebuildSpec) -> io::Result<()> {
+        thread::park_timeout(REPAIR_DELAY);
         let data = self.store.open_snapshot(self.key)?;
         let mut sources = self.connect(spec);
         let (mut next, mut remaining) = (0, 0);
