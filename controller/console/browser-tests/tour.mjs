@@ -6,6 +6,8 @@ import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowse
 
 const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/backups", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
+/** Valid values for the placeholders that storctl would reject. */
+const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on" };
 const forms = new Map();
 
 async function inspect(page, name) {
@@ -115,8 +117,8 @@ await withBrowser(async (open) => {
       await inspect(page, `action-${id}`);
       // Help is printed only if every flag before it is known.
       const shown = await page.innerText(".command code");
-      const command = shown.replace(/\b(SIZE|MAX_BYTES_PER_SECOND)\b/, "1Gi").replace("PROPERTIES", "a=b");
-      const { status, stderr } = spawnSync("sh", ["-c", `${command.replace("ROLE", "viewer").toLowerCase()} --help`]);
+      const command = shown.replace(/\b[A-Z_]+\b/g, (placeholder) => SAMPLES[placeholder] ?? placeholder);
+      const { status, stderr } = spawnSync("sh", ["-c", `${command.toLowerCase()} --help`]);
       assert.equal(status, 0, `${command}: ${stderr}`);
     }
     assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
