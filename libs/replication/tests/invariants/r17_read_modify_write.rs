@@ -88,6 +88,21 @@ fn discard_zeroes_its_edges_and_completes_after_all_parts() {
 }
 
 #[test]
+fn no_request_passes_a_finished_part_of_an_incomplete_write() {
+    let mut rig = serving();
+    let (range, discard, fua) = (sectors(0, 9), false, false);
+    rig.submit(1, Request::Zero { range, discard, fua });
+    for replica in [A, B] {
+        let whole_sector = rig.take(Kind::Zero, replica);
+        rig.respond(&whole_sector);
+    }
+    rig.write(2, block(0));
+    assert_eq!(rig.waiting(Kind::Write), []);
+    rig.run(10);
+    assert!(rig.is_done(1) && rig.is_done(2));
+}
+
+#[test]
 fn read_is_widened_and_trimmed() {
     let mut rig = serving();
     rig.read(1, sectors(10, 3));

@@ -27,12 +27,15 @@ struct Lock {
     holder: Holder,
     range: ByteRange,
     exclusive: bool,
+    /// The write is done, and the lock keeps out only client requests.
+    clients_only: bool,
 }
 
 impl Lock {
     fn conflicts(&self, other: &Self) -> bool {
         let shared = mutation!(ReadsUnlocked) && !(self.exclusive && other.exclusive);
-        (self.exclusive || other.exclusive) && !shared && self.range.overlaps(other.range)
+        let admitted = other.clients_only && !matches!(self.holder, Holder::Io(_));
+        (self.exclusive || other.exclusive) && !shared && !admitted && self.range.overlaps(other.range)
     }
 }
 
@@ -52,6 +55,7 @@ impl Locks {
             holder,
             range,
             exclusive,
+            clients_only: false,
         };
         let blocked = self
             .granted
@@ -99,6 +103,14 @@ impl Locks {
     pub(in crate::engine) fn shrink(&mut self, holder: Holder, range: ByteRange, granted: &mut Vec<Holder>) {
         if let Some(lock) = self.granted.iter_mut().find(|lock| lock.holder == holder) {
             lock.range = range;
+        }
+        self.grant(granted);
+    }
+
+    /// Like [`Locks::release`], but client requests still wait for the lock.
+    pub(super) fn admit_background(&mut self, holder: Holder, granted: &mut Vec<Holder>) {
+        if let Some(lock) = self.granted.iter_mut().find(|lock| lock.holder == holder) {
+            lock.clients_only = true;
         }
         self.grant(granted);
     }

@@ -449,12 +449,14 @@ impl<P: Payload> Engine<P> {
 
     fn retire(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.remove(&io) else { return };
-        if let Some(range) = state.range() {
-            if !state.is_read() && !state.is_partial_write() {
-                self.tracker.end(now, range);
-            }
-            self.unlock(now, Holder::Io(io), out);
+        let Some(range) = state.range() else { return };
+        if state.is_read() {
+            return self.unlock(now, Holder::Io(io), out);
         }
+        if !state.is_partial_write() {
+            self.tracker.end(now, range);
+        }
+        self.unlock_write(now, io, out);
     }
 
     /// Iterates over the client requests that have not completed.

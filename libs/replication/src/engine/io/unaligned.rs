@@ -2,10 +2,13 @@
 //!
 //! A read or an extent query is widened to whole 4 KiB sectors, and its result is trimmed. A write becomes up
 //! to three parts: the whole sectors in its middle, and a partial write at each end. The parts are requests
-//! of their own. They request their range locks in one step, so no other request gets between them.
+//! of their own. They request their range locks in one step, and keep them until the last part is done, so no
+//! other client request gets between them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use super::locks::Holder;
 use crate::body::Payload;
 use crate::engine::{Command, Engine, FIRST_PART_IO, IoError, Request};
 use crate::extents::{Extent, MAX_RANGE};
@@ -17,7 +20,11 @@ use crate::time::Time;
 #[derive(Debug)]
 struct Split<P> {
     range: ByteRange,
+    /// The IDs of all its parts.
+    parts: Range<u64>,
     remaining: usize,
+    /// The parts that are done, but still hold their locks.
+    locked: Vec<IoId>,
     error: Option<IoError>,
     /// The data of the completed parts of a read. The IDs are in the order of their offsets.
     data: BTreeMap<IoId, P>,
@@ -27,8 +34,10 @@ struct Split<P> {
 #[derive(Debug)]
 pub(in crate::engine) struct Splits<P> {
     requests: BTreeMap<IoId, Split<P>>,
-    /// The client request of each incomplete part.
+    /// The client request of each part.
     parts: BTreeMap<IoId, IoId>,
+    /// The parts of completed requests whose locks are still to be released.
+    to_unlock: Vec<IoId>,
     created: u64,
 }
 
@@ -37,6 +46,7 @@ impl<P> Default for Splits<P> {
         Self {
             requests: BTreeMap::new(),
             parts: BTreeMap::new(),
+            to_unlock: Vec::new(),
             created: 0,
         }
     }
@@ -49,7 +59,7 @@ impl<P: Payload> Splits<P> {
 
     /// Records the result of a part. After the last part, returns the completion of the client's request.
     fn complete(&mut self, part: IoId, result: Result<Option<P>, IoError>) -> Option<Command<P>> {
-        let io = self.parts.remove(&part)?;
+        let io = *self.parts.get(&part)?;
         let split = self.requests.get_mut(&io)?;
         match result {
             Ok(data) => split.data.extend(data.map(|data| (part, data))),
@@ -60,6 +70,10 @@ impl<P: Payload> Splits<P> {
             return None;
         }
         let split = self.requests.remove(&io)?;
+        for part in split.parts {
+            self.parts.remove(&IoId(part));
+        }
+        self.to_unlock.extend(split.locked);
         let wanted = ByteRange::new(split.range.offset % SECTOR, split.range.len);
         let data = split.data.into_values().reduce(|first, next| first.joined(&next));
         let result = match split.error {
@@ -89,9 +103,12 @@ impl<P: Payload> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let parts = parts(request);
+        let first = FIRST_PART_IO + self.splits.created;
         let split = Split {
             range,
+            parts: first..first + parts.len() as u64,
             remaining: parts.len(),
+            locked: Vec::new(),
             error: None,
             data: BTreeMap::new(),
         };
@@ -116,6 +133,23 @@ impl<P: Payload> Engine<P> {
         } else {
             out.extend(self.splits.complete(io, result));
         }
+    }
+
+    /// Releases the lock of a write that is done, unless it is a part of an incomplete request. The client repeats
+    /// such a request after an engine crash, which would undo any write that had passed the part.
+    //= docs/dev/replication.md#R17
+    pub(super) fn unlock_write(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
+        let mut granted = Vec::new();
+        let splits = &mut self.splits;
+        if let Some(split) = splits.parts.get(&io).and_then(|of| splits.requests.get_mut(of)) {
+            split.locked.push(io);
+            self.locks.admit_background(Holder::Io(io), &mut granted);
+        } else {
+            for io in splits.to_unlock.drain(..).chain([io]) {
+                self.locks.release(Holder::Io(io), &mut granted);
+            }
+        }
+        self.begin_granted(now, granted, out);
     }
 
     /// Like [`Self::complete`], for a successful extent query.
