@@ -33,7 +33,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
+use rustix::net::{AddressFamily, RecvFlags, SocketAddrUnix, SocketFlags, SocketType, recv, socket_with};
 use thiserror::Error;
 
 use self::core::Core;
@@ -314,6 +314,18 @@ impl Reactor {
                 Slots::INVALID
             }
         }
+    }
+
+    /// Like [`Reactor::connect`], for a unix socket. It never waits for the listener, so a failure is returned
+    /// at once and has no completion.
+    pub fn connect_unix(&mut self, path: &Path, token: u64) -> io::Result<Fd> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        socket_options::tune(&socket)?;
+        rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
+        let fd = self.register(socket)?;
+        self.core.early(token, Ok(Outcome::Connected(fd)), None);
+        Ok(fd)
     }
 
     fn tcp_socket(&mut self, addr: SocketAddr) -> io::Result<Fd> {
