@@ -7,6 +7,8 @@
     clippy::panic
 )]
 
+mod local_socket;
+
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -56,6 +58,8 @@ struct Storage {
     trusts: Vec<Trust>,
     /// Whether the engine is configured to use plaintext data connections.
     plaintext: bool,
+    /// The engine's node.
+    client: &'static str,
 }
 
 fn issue_credentials(ca: &CertificateAuthority, node: &str) -> Credentials {
@@ -74,6 +78,7 @@ impl Storage {
             ca: CertificateAuthority::generate().unwrap(),
             trusts: Vec::new(),
             plaintext: false,
+            client: "k1",
         };
         let trusted = TrustedKey {
             key: storage.signer.public(),
@@ -100,7 +105,8 @@ impl Storage {
             let trust = Trust::new(issue_credentials(&storage.ca, &format!("s{number}"))).unwrap();
             peers.set_trust(trust.clone());
             storage.trusts.push(trust);
-            let server = Server::start("127.0.0.1:0".parse().unwrap(), peers)
+            let socket = dir.join(format!("s{number}.sock"));
+            let server = Server::start_with_socket("127.0.0.1:0".parse().unwrap(), Some(&socket), peers)
                 .unwrap()
                 .with_data_threads(Some(4));
             server.trust(Keyring::new(vec![trusted]));
@@ -124,7 +130,7 @@ impl Storage {
             scope: Scope::Open,
             volume: self.volume,
             epoch,
-            node: "k1".to_owned(),
+            node: self.client.to_owned(),
             read_only: false,
             issued,
             expires: issued.after(Duration::from_mins(10)),
@@ -164,7 +170,7 @@ impl Storage {
                 epoch: Epoch(1),
                 config: ConfigSeq(0),
             },
-            owner: Some("k1".to_owned()),
+            owner: Some(self.client.to_owned()),
             clean: false,
             clean_before: true,
             lineage: self.lineage,
@@ -216,7 +222,9 @@ impl Engine {
         let control = wait_for("the control socket", || UnixStream::connect(&path).ok());
         control.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let (socket, identity) = (dir.join("nbd.sock"), dir.join("identity.pem"));
-        issue_credentials(&storage.ca, "k1").store(&identity).unwrap();
+        issue_credentials(&storage.ca, storage.client)
+            .store(&identity)
+            .unwrap();
         let addresses = storage.specs.iter().zip(&storage.servers);
         let config = Config {
             name: "vol".to_owned(),
@@ -233,6 +241,7 @@ impl Engine {
             scrub: None,
             encryption: None,
             attach_token: token,
+            data_socket: Some(dir.join("data.sock")),
             identity,
             plain: storage.plaintext,
             forwards: false,

@@ -166,6 +166,9 @@ pub struct Config {
     pub row: VolumeRow,
     /// `host:port` of each replica's server, where known.
     pub addresses: Vec<(ReplicaId, String)>,
+    /// The unix socket of the replica server on the engine's own node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub data_socket: Option<PathBuf>,
     /// How clients access the volume.
     pub transport: Transport,
     /// Reject writes.

@@ -95,6 +95,16 @@ impl Peers {
         Ok(Tls::client(self.trust()?, node, self.plain())?)
     }
 
+    /// Like [`Peers::accept`], for a unix socket. Its data never leaves the machine, so it is not encrypted.
+    pub fn accept_local(&self) -> Result<Tls, PeersError> {
+        Ok(Tls::server(self.trust()?, true)?)
+    }
+
+    /// The client's side of [`Peers::accept_local`].
+    pub fn dial_local(&self, node: &str) -> Result<Tls, PeersError> {
+        Ok(Tls::client(self.trust()?, node, true)?)
+    }
+
     /// Like [`Peers::dial`], but wraps a blocking stream.
     pub fn stream(&self, node: &str, stream: TcpStream) -> io::Result<DataStream> {
         let trust = self.trust().map_err(io::Error::other)?;

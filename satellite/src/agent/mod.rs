@@ -190,7 +190,7 @@ pub async fn run(
     if let Some(trust) = &trust {
         peers.set_trust(trust.clone());
     }
-    let serve = |listen| Server::start(listen, peers.clone());
+    let serve = |listen| Server::start_with_socket(listen, Some(&paths.data_socket()), peers.clone());
     let server = options.data_listen.map(serve).transpose()?;
     let server = server.map(|server| {
         server

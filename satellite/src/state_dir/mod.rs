@@ -7,6 +7,7 @@
 //!     STATE/controllers.json         last received controller addresses
 //!     STATE/known.json               pools and replicas this node has had (see `inventory`)
 //!     STATE/local.sock               API socket for local processes (see `local_api`)
+//!     STATE/data.sock                replica server, for this node's engines
 //!     STATE/probe.sock               liveness probe (see `probe`)
 //!     STATE/engines/<volume>/        control.sock, nbd.sock, pid, epoch, engine.log, marked
 //!     STATE/fuse/<volume>/<node>/    FUSE mount points

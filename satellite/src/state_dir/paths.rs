@@ -140,6 +140,11 @@ impl Paths {
         agent_socket(&self.root, "local.sock")
     }
 
+    /// The replica server's socket for the engines of this node.
+    pub fn data_socket(&self) -> PathBuf {
+        agent_socket(&self.root, "data.sock")
+    }
+
     /// The directory of FUSE mount points.
     pub fn fuse(&self) -> PathBuf {
         self.root.join("fuse")

@@ -42,6 +42,7 @@ impl StateDir {
         }
         for path in [
             paths.local_socket(),
+            paths.data_socket(),
             probe_socket(&paths.root),
             paths.root.join("lock"),
         ] {

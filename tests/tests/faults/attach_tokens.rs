@@ -154,7 +154,7 @@ fn check_sockets_are_private(cluster: &Cluster) -> anyhow::Result<()> {
         return Ok(());
     }
     let sockets = connect_sockets_unprivileged(&cluster.dir())?;
-    for program in ["local.sock", "engine", "api.sock"] {
+    for program in ["local.sock", "data.sock", "engine", "api.sock"] {
         let named = |path: &Path| path.to_string_lossy().contains(program);
         ensure!(
             sockets.iter().any(|(path, _)| named(path)),

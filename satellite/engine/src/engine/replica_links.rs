@@ -1,4 +1,4 @@
-//! The engine's connections to replicas.
+//! The engine's connections to replicas: a unix socket to its own node, and TCP to the others.
 
 use std::net::SocketAddr;
 
@@ -14,27 +14,47 @@ pub(super) struct Link {
     pub(super) replica: ReplicaId,
     pub(super) fd: Fd,
     pub(super) channel: Option<Channel>,
+    /// Whether `fd` is a unix socket.
+    is_local: bool,
 }
 
 impl EventLoop {
     pub(super) fn connect(&mut self, replica: ReplicaId, link: LinkId) {
-        let address = self.address_of(replica);
-        // Host names were resolved when the configuration arrived.
-        let Some(address) = address.and_then(|address| address.parse::<SocketAddr>().ok()) else {
-            // The state machine times out the attempt and retries.
-            self.link_errors
-                .insert(replica, "the address is unknown or cannot be resolved".to_owned());
-            return tracing::debug!(%replica, link = link.0, "the address of the replica's node is unknown");
-        };
-        let fd = self.reactor.connect(address, CONNECT | link.0);
-        self.links.insert(
-            link.0,
-            Link {
+        let local = self.connect_local(replica, link);
+        // Without a socket, the state machine times out the attempt and retries.
+        if let Some(fd) = local.or_else(|| self.connect_tcp(replica, link)) {
+            let pending = Link {
                 replica,
                 fd,
                 channel: None,
-            },
-        );
+                is_local: local.is_some(),
+            };
+            self.links.insert(link.0, pending);
+        }
+    }
+
+    /// Returns `None` if the replica is on another node, or this node's satellite does not listen on its socket.
+    fn connect_local(&mut self, replica: ReplicaId, link: LinkId) -> Option<Fd> {
+        let row = self.engine.row();
+        if row.owner.as_ref() != Some(&row.replicas.get(&replica)?.node) {
+            return None;
+        }
+        self.reactor
+            .connect_unix(self.config.data_socket.as_ref()?, CONNECT | link.0)
+            .inspect_err(|error| tracing::debug!(%replica, %error, "cannot use the local socket; trying TCP"))
+            .ok()
+    }
+
+    fn connect_tcp(&mut self, replica: ReplicaId, link: LinkId) -> Option<Fd> {
+        let address = self.address_of(replica);
+        // Host names were resolved when the configuration arrived.
+        let Some(address) = address.and_then(|address| address.parse::<SocketAddr>().ok()) else {
+            self.link_errors
+                .insert(replica, "the address is unknown or cannot be resolved".to_owned());
+            tracing::debug!(%replica, link = link.0, "the address of the replica's node is unknown");
+            return None;
+        };
+        Some(self.reactor.connect(address, CONNECT | link.0))
     }
 
     pub(super) fn connected(&mut self, id: u64, completion: Completion) {
@@ -46,8 +66,8 @@ impl EventLoop {
             // The state machine's response timeout starts here and includes the TLS handshake. Its messages
             // stay queued in the channel until the peer is authenticated as the expected node.
             Ok(_) => {
-                let fd = link.fd;
-                let started = self.start_handshake(replica, fd, id);
+                let (fd, is_local) = (link.fd, link.is_local);
+                let started = self.start_handshake(replica, fd, is_local, id);
                 self.step(Event::Connected {
                     replica,
                     link: LinkId(id),
@@ -70,13 +90,17 @@ impl EventLoop {
     }
 
     /// Starts the TLS handshake with a replica's node.
-    fn start_handshake(&mut self, replica: ReplicaId, fd: Fd, id: u64) -> Result<(), String> {
+    fn start_handshake(&mut self, replica: ReplicaId, fd: Fd, is_local: bool, id: u64) -> Result<(), String> {
         let row = self.engine.row();
         let member = row
             .replicas
             .get(&replica)
             .ok_or("the replica no longer belongs to the volume")?;
-        let tls = self.agent.peers().dial(&member.node);
+        let tls = if is_local {
+            self.agent.peers().dial_local(&member.node)
+        } else {
+            self.agent.peers().dial(&member.node)
+        };
         let tls = tls.map_err(|error| error.to_string())?;
         let tokens = (LINK_RECV | id, LINK_SEND | id);
         let channel = Channel::new(fd, tls, tokens, &mut self.reactor, &self.pool);

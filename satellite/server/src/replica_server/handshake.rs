@@ -66,9 +66,14 @@ impl Handshakes {
         &mut self,
         conn: ConnId,
         from: Option<IpAddr>,
+        is_local: bool,
         now: Time,
     ) -> Result<(Tls, Option<ConnId>), PeersError> {
-        let tls = self.peers.accept()?;
+        let tls = if is_local {
+            self.peers.accept_local()?
+        } else {
+            self.peers.accept()?
+        };
         let evicted = (self.waiting.len() >= MAX_HANDSHAKES).then(|| self.eviction_candidate());
         let handshake = PendingHandshake {
             deadline: now + HANDSHAKE_TIMEOUT,
@@ -156,9 +161,9 @@ impl Handshakes {
 
 impl Listener<'_> {
     /// Starts the TLS handshake. No request is processed before the peer has authenticated.
-    pub(super) fn start_handshake(&mut self, id: ConnId, fd: Fd, permit: ConnectionPermit) {
+    pub(super) fn start_handshake(&mut self, id: ConnId, fd: Fd, is_local: bool, permit: ConnectionPermit) {
         let from = address_of(fd, &mut self.reactor).map(|address| address.ip());
-        let (tls, evicted) = match self.handshakes.register(id, from, now()) {
+        let (tls, evicted) = match self.handshakes.register(id, from, is_local, now()) {
             Ok(result) => result,
             Err(error) => {
                 if let Some(times) = self.rejection_log.admit(now().0, "no certificate") {
@@ -223,7 +228,8 @@ mod tests {
     fn flooding_source_evicts_only_its_own_connections() {
         let mut handshakes = new_handshakes();
         let mut connect = |conn, from: &str| {
-            let result = handshakes.register(ConnId(conn), Some(from.parse().unwrap()), Time::default());
+            let result =
+                handshakes.register(ConnId(conn), Some(from.parse().unwrap()), false, Time::default());
             let (_, evicted) = result.unwrap();
             evicted.inspect(|other| handshakes.forget(*other))
         };
@@ -251,7 +257,9 @@ mod tests {
                 .collect()
         };
         for conn in 1..=MAX_HANDSHAKES as u64 {
-            handshakes.register(ConnId(conn), None, Time::default()).unwrap();
+            handshakes
+                .register(ConnId(conn), None, false, Time::default())
+                .unwrap();
         }
         handshakes.enqueue(ConnId(1), received());
         assert_eq!(next_batch(&mut handshakes, true), [1]);
@@ -264,7 +272,9 @@ mod tests {
         // One slot is free for the next connection. After that, the oldest connection is spared because it
         // has received a response.
         for (conn, other) in [(1000, None), (1001, Some(ConnId(2)))] {
-            let (_, evicted) = handshakes.register(ConnId(conn), None, Time::default()).unwrap();
+            let (_, evicted) = handshakes
+                .register(ConnId(conn), None, false, Time::default())
+                .unwrap();
             assert_eq!(evicted, other);
         }
     }

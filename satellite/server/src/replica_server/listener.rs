@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ use super::relay::Relay;
 use super::shared::{Handover, Shared, lock};
 use super::snapshot_reads::{ReadDone, Reader, is_snapshot_read};
 
+/// The reactor token of the unix socket.
+const ACCEPT_LOCAL: u64 = ACCEPT | 1;
+
 /// Delay before accepting again after an accept failed.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -37,12 +41,20 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// they must not be able to fill the send queue.
 const MAX_ECHOES: u8 = 2;
 
+/// A listening socket.
+struct Acceptor {
+    fd: Fd,
+    token: u64,
+    /// When to retry after a failed accept.
+    retry_at: Option<Time>,
+}
+
 /// The state of the listener thread.
 pub(super) struct Listener<'a> {
     pub(super) reactor: Reactor,
     pub(super) pool: BufPool,
     pub(super) shared: &'a Shared,
-    socket: Fd,
+    acceptors: Vec<Acceptor>,
     pub(super) conns: Connections,
     next_conn: u64,
     pub(super) handshakes: Handshakes,
@@ -60,24 +72,32 @@ pub(super) struct Listener<'a> {
     pub(super) relay: Relay,
     /// Rate limit for log messages about connections that could not be accepted or did not authenticate.
     pub(super) rejection_log: LogLimiter,
-    /// When to retry after a failed accept.
-    accept_at: Option<Time>,
 }
 
 impl<'a> Listener<'a> {
     pub(super) fn new(
         mut reactor: Reactor,
         socket: TcpListener,
+        local: Option<UnixListener>,
         shared: &'a Shared,
         peers: Peers,
     ) -> io::Result<Self> {
-        let socket = reactor.register(socket.into())?;
-        reactor.accept(socket, ACCEPT);
+        let mut acceptors = Vec::new();
+        let local = local.map(|local| (local.into(), ACCEPT_LOCAL));
+        for (socket, token) in local.into_iter().chain([(socket.into(), ACCEPT)]) {
+            let fd = reactor.register(socket)?;
+            reactor.accept(fd, token);
+            acceptors.push(Acceptor {
+                fd,
+                token,
+                retry_at: None,
+            });
+        }
         Ok(Self {
             reactor,
             pool: BufPool::for_event_loop(),
             shared,
-            socket,
+            acceptors,
             conns: Connections::default(),
             next_conn: 1,
             handshakes: Handshakes::new(peers),
@@ -88,13 +108,13 @@ impl<'a> Listener<'a> {
             reads_abandoned: 0,
             relay: Relay::default(),
             rejection_log: LogLimiter::default(),
-            accept_at: None,
         })
     }
 
     /// Runs one iteration: waits for events and processes them. `completions` is a reusable buffer.
     pub(super) fn run_once(&mut self, completions: &mut Vec<Completion>) {
-        let next = self.accept_at.into_iter().chain(self.handshakes.due()).min();
+        let retries = self.acceptors.iter().filter_map(|acceptor| acceptor.retry_at);
+        let next = retries.chain(self.handshakes.due()).min();
         wait(&mut self.reactor, next, completions);
         let readable = lock(&self.shared.readable_snapshots).take();
         if let Some(readable) = readable {
@@ -137,22 +157,27 @@ impl<'a> Listener<'a> {
     }
 
     fn accepted(&mut self, completion: Completion) {
+        let token = completion.token;
+        let Some(acceptor) = self.acceptors.iter_mut().find(|acceptor| acceptor.token == token) else {
+            return;
+        };
+        let socket = acceptor.fd;
         match completion.result {
-            Ok(Outcome::Accepted(fd)) => self.admit(fd),
+            Ok(Outcome::Accepted(fd)) => self.admit(fd, token == ACCEPT_LOCAL),
             Ok(_) => {}
             Err(error) => {
                 // Usually the process is out of file descriptors. Retry later, without blocking I/O.
                 if let Some(times) = self.rejection_log.admit(now().0, &error.to_string()) {
                     tracing::warn!(%error, times, "cannot accept a connection");
                 }
-                self.accept_at = Some(now() + ACCEPT_RETRY_INTERVAL);
+                acceptor.retry_at = Some(now() + ACCEPT_RETRY_INTERVAL);
                 return;
             }
         }
-        self.reactor.accept(self.socket, ACCEPT);
+        self.reactor.accept(socket, token);
     }
 
-    fn admit(&mut self, fd: Fd) {
+    fn admit(&mut self, fd: Fd, is_local: bool) {
         let Some(permit) = self.shared.connections.acquire() else {
             if let Some(times) = self.rejection_log.admit(now().0, "too many") {
                 tracing::warn!(
@@ -165,10 +190,10 @@ impl<'a> Listener<'a> {
         };
         let id = ConnId(self.next_conn);
         self.next_conn += 1;
-        if let Err(error) = self.enable_keepalive(fd) {
+        if !is_local && let Err(error) = self.enable_keepalive(fd) {
             tracing::warn!(%error, "cannot enable TCP keepalive: a peer that loses power will not be detected");
         }
-        self.start_handshake(id, fd, permit);
+        self.start_handshake(id, fd, is_local, permit);
     }
 
     /// Enables TCP keepalive, so that a dead peer is detected in about twenty seconds.
@@ -312,8 +337,10 @@ impl<'a> Listener<'a> {
 
     fn tick(&mut self) {
         let now = now();
-        if self.accept_at.take_if(|at| *at <= now).is_some() {
-            self.reactor.accept(self.socket, ACCEPT);
+        for acceptor in &mut self.acceptors {
+            if acceptor.retry_at.take_if(|at| *at <= now).is_some() {
+                self.reactor.accept(acceptor.fd, acceptor.token);
+            }
         }
         for conn in self.handshakes.timed_out(now) {
             self.drop_conn(conn, "the TLS handshake timed out");

@@ -37,6 +37,9 @@ mod zero_detect;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -194,6 +197,20 @@ fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(listen)
 }
 
+/// Binds a unix socket for this user, in place of a stale one. A failure is only logged, because engines fall
+/// back to TCP.
+fn bind_local(path: &Path) -> Option<UnixListener> {
+    // If a stale socket cannot be removed, binding reports it.
+    drop(std::fs::remove_file(path));
+    let private = std::fs::Permissions::from_mode(0o600);
+    UnixListener::bind(path)
+        .and_then(|socket| std::fs::set_permissions(path, private).map(|()| socket))
+        .inspect_err(|error| {
+            tracing::warn!(socket = %path.display(), %error, "cannot listen for local engines; they will use TCP");
+        })
+        .ok()
+}
+
 /// Handle on the server's threads, which live as long as the process.
 #[derive(Debug)]
 pub struct Server {
@@ -209,6 +226,18 @@ impl Server {
     /// Listens on `listen` and starts the first data thread. `peers` holds this node's TLS credentials and
     /// trust bundle. No connection is accepted until it has a certificate.
     pub fn start(listen: SocketAddr, peers: Peers) -> Result<Self, StartError> {
+        Self::start_with_socket(listen, None, peers)
+    }
+
+    /// Like [`Server::start`], and also serves this node's engines on a unix socket, without encryption. The
+    /// caller must hold the lock on the socket's directory.
+    pub fn start_with_socket(
+        listen: SocketAddr,
+        socket: Option<&Path>,
+        peers: Peers,
+    ) -> Result<Self, StartError> {
+        // Bound first, because an engine that finds only the port stays on TCP.
+        let local = socket.and_then(bind_local);
         let listen_error = |source| StartError::Listen {
             address: listen,
             source,
@@ -217,7 +246,7 @@ impl Server {
         let address = listener.local_addr().map_err(listen_error)?;
         let shared = Shared::new();
         threads::start_data_thread(&shared)?;
-        let (waker, backend) = threads::start_listener(listener, &shared, peers.clone())?;
+        let (waker, backend) = threads::start_listener(listener, local, &shared, peers.clone())?;
         Ok(Self {
             address,
             backend,

@@ -61,7 +61,7 @@ impl Node {
             Peers::for_node("s1", &ca).unwrap(),
         );
         let address = socket.local_addr().unwrap();
-        let (waker, backend) = threads::start_listener(socket, &shared, peers.clone()).unwrap();
+        let (waker, backend) = threads::start_listener(socket, None, &shared, peers.clone()).unwrap();
         let server = Server {
             address,
             backend,

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
@@ -23,13 +24,14 @@ use super::{ReplicaSpec, StartError};
 /// Starts the listener thread. Returns its waker and the name of its I/O backend.
 pub(super) fn start_listener(
     socket: TcpListener,
+    local: Option<UnixListener>,
     shared: &Arc<Shared>,
     peers: Peers,
 ) -> Result<(Waker, &'static str), StartError> {
     let shared = Arc::clone(shared);
     spawn("data-listener", move |reactor, ready| {
         let mut listener =
-            Listener::new(reactor, socket, &shared, peers).map_err(ReactorError::SetUpEpoll)?;
+            Listener::new(reactor, socket, local, &shared, peers).map_err(ReactorError::SetUpEpoll)?;
         ready((listener.reactor.waker(), listener.reactor.backend()));
         let mut completions = Vec::new();
         loop {

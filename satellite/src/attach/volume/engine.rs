@@ -312,6 +312,7 @@ impl VolumeTask {
             scrub: engine.scrub,
             encryption,
             attach_token: volume.attach_token.clone(),
+            data_socket: Some(self.context.paths.data_socket()),
             identity: self.context.paths.identity(),
             plain: engine.plain,
             forwards: engine.forwards,
