@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
@@ -141,6 +142,15 @@ struct Run {
     /// Memory for the checksums of all replicas, at least 1Mi; 1Mi covers about 1Gi of data in use.
     #[arg(long, env = "STOR_CHECKSUM_CACHE", value_name = "SIZE", default_value = "256Mi", value_parser = checksum_cache)]
     checksum_cache: usize,
+    /// How long a busy volume's threads may poll before they sleep, up to 1000; 0 turns polling off.
+    #[arg(
+        long,
+        env = "STOR_MAX_POLL_MICROSECONDS",
+        value_name = "N",
+        default_value_t = 300,
+        value_parser = clap::value_parser!(u64).range(..=1000)
+    )]
+    max_poll_microseconds: u64,
     /// Directory for the links to volume devices.
     #[arg(
         long,
@@ -365,6 +375,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         data_address,
         data_threads: run.data_threads,
         checksum_cache: run.checksum_cache,
+        max_poll: Duration::from_micros(run.max_poll_microseconds),
         device_dir: run.device_dir,
         key_dir: run.key_dir,
         max_resyncs: run.max_resyncs,

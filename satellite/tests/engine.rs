@@ -237,6 +237,7 @@ impl Engine {
             read_only: false,
             limits: Limits::default(),
             timeouts: stor_replication::engine::Timeouts::DEFAULT,
+            max_poll: Duration::from_micros(200),
             snapshot: None,
             scrub: None,
             encryption: None,

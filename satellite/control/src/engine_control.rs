@@ -185,6 +185,9 @@ pub struct Config {
     /// How long to wait for a replica. An engine of release 0.1.0 ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timeouts: Timeouts,
+    /// How long the event loop may poll before it sleeps.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_poll: Duration,
     /// The snapshot to create now.
     #[serde(default)]
     pub snapshot: Option<SnapshotTask>,

@@ -25,6 +25,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use stor_pki::Trust;
 use stor_proto::Features;
@@ -83,6 +84,8 @@ pub struct Options {
     pub data_threads: Option<usize>,
     /// The memory limit for cached checksums, in bytes.
     pub checksum_cache: usize,
+    /// How long engines and data threads may poll before they sleep.
+    pub max_poll: Duration,
     /// The directory for the symbolic links to devices.
     pub device_dir: PathBuf,
     /// The directory with the keys of encrypted volumes, or `None` for the default.
@@ -196,6 +199,7 @@ pub async fn run(
         server
             .with_data_threads(options.data_threads)
             .with_checksum_cache(options.checksum_cache)
+            .with_max_poll(options.max_poll)
     });
     if let Some(server) = &server {
         tracing::info!(address = %server.address(), data_threads = server.data_threads(), "replica server started");
@@ -245,6 +249,7 @@ pub async fn run(
     let context = Context {
         handovers: Arc::default(),
         device_use: Arc::default(),
+        max_poll: options.max_poll,
         node: options.node.clone(),
         paths: paths.clone(),
         builds,

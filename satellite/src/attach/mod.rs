@@ -75,6 +75,8 @@ pub struct Context {
     pub devices: Arc<dyn Devices>,
     /// The scanner that finds out whether devices are in use.
     pub device_use: Arc<UseMonitor>,
+    /// How long an engine may poll before it sleeps.
+    pub max_poll: Duration,
     /// The sources of keys for encrypted volumes.
     pub keys: Arc<Keys>,
     /// Notified when the status of any volume changes.

@@ -491,6 +491,7 @@ fn agent(
     let context = Context {
         handovers: Arc::default(),
         device_use: Arc::default(),
+        max_poll: Duration::ZERO,
         node: NODE.to_owned(),
         paths: paths.clone(),
         builds: stor_satellite::attach::builds::Builds::new(&fake_engine(), paths.clone(), None).unwrap(),

@@ -86,7 +86,7 @@ impl Epoll {
         timeout: Option<Duration>,
         before: usize,
         out: &mut Vec<Completion>,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut remaining = timeout;
         loop {
@@ -96,7 +96,7 @@ impl Epoll {
             let has_completions = out.len() > before;
             if has_completions && self.skipped_polls < MAX_SKIPPED_POLLS {
                 self.skipped_polls += 1;
-                return Ok(());
+                return Ok(true);
             }
             self.skipped_polls = 0;
             let woken = self.collect(
@@ -109,11 +109,11 @@ impl Epoll {
                 out,
             )?;
             if woken || out.len() > before {
-                return Ok(());
+                return Ok(true);
             }
             remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if remaining == Some(Duration::ZERO) {
-                return Ok(());
+                return Ok(false);
             }
         }
     }

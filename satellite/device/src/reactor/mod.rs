@@ -19,11 +19,13 @@ mod fair_queue;
 mod gather;
 mod hashed_writes;
 mod op;
+mod polling;
 mod ring;
 mod segment;
 mod slot;
 mod socket_options;
 mod uring;
+mod wait;
 mod waker;
 
 use std::io;
@@ -31,7 +33,6 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::net::{AddressFamily, RecvFlags, SocketAddrUnix, SocketFlags, SocketType, recv, socket_with};
 use thiserror::Error;
@@ -39,6 +40,7 @@ use thiserror::Error;
 use self::core::Core;
 use self::epoll::Epoll;
 use self::op::Kind;
+use self::polling::Polling;
 use self::slot::{FileKind, Slots, set_nonblocking};
 use self::uring::Uring;
 use crate::buffer::{Buf, Shared};
@@ -125,6 +127,7 @@ enum Backend {
 pub struct Reactor {
     core: Core,
     backend: Backend,
+    polling: Polling,
     waker: Waker,
     fallback: Option<ReactorError>,
 }
@@ -163,6 +166,7 @@ impl Reactor {
         Ok(Self {
             core: Core::new(),
             backend,
+            polling: Polling::default(),
             waker,
             fallback,
         })
@@ -476,17 +480,6 @@ impl Reactor {
         match self.backend {
             Backend::Uring(_) => self.core.admit(fd, token, kind),
             Backend::Epoll(_) => self.core.reject(token, kind, rustix::io::Errno::OPNOTSUPP.into()),
-        }
-    }
-
-    /// Submits all queued operations and waits for at least one completion, a wake-up or the timeout (`None`
-    /// waits indefinitely). Appends all available completions to `out`. May return early without any.
-    pub fn wait(&mut self, timeout: Option<Duration>, out: &mut Vec<Completion>) -> io::Result<()> {
-        let before = out.len();
-        out.append(&mut self.core.early);
-        match &mut self.backend {
-            Backend::Uring(ring) => ring.wait(&mut self.core, timeout, before, out),
-            Backend::Epoll(epoll) => epoll.wait(&mut self.core, timeout, before, out),
         }
     }
 }

@@ -117,7 +117,7 @@ impl Uring {
         timeout: Option<Duration>,
         before: usize,
         out: &mut Vec<Completion>,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut remaining = timeout;
         loop {
@@ -126,11 +126,11 @@ impl Uring {
             self.enter(block, remaining)?;
             let woken = self.reap(core, out);
             if woken || out.len() > before {
-                return Ok(());
+                return Ok(true);
             }
             remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if remaining == Some(Duration::ZERO) {
-                return Ok(());
+                return Ok(false);
             }
         }
     }

@@ -182,6 +182,7 @@ impl EventLoop {
             let next = self.frontend.deadline().map_or(next, |at| at.min(next));
             let resume_at = self.requests.throttled_until().filter(|_| self.paused);
             let next = resume_at.map_or(next, |at| at.min(next));
+            self.reactor.set_max_poll(self.config.max_poll);
             self.reactor
                 .wait(Some(next.since(now())), &mut completions)
                 .map_err(EngineError::Wait)?;

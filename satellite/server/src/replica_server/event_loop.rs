@@ -445,6 +445,7 @@ impl Loop<'_> {
     pub(super) fn serve_files(&mut self, key: Key, spec: ReplicaSpec, files: Files) -> Result<(), OpenError> {
         let mut core = stor_replication::replica::Replica::new(*files.metadata, spec.cache, now());
         core.set_cache_budget(Arc::clone(&lock(&self.shared.checksum_cache)));
+        self.reactor.set_max_poll(*lock(&self.shared.max_poll));
         let register = |source| OpenError::File {
             operation: "use",
             path: spec.data.clone(),

@@ -273,6 +273,13 @@ impl Server {
         self
     }
 
+    /// Sets how long the data threads may poll before they sleep.
+    #[must_use]
+    pub fn with_max_poll(self, max: Duration) -> Self {
+        *lock(&self.shared.max_poll) = max;
+        self
+    }
+
     /// The maximum number of data threads.
     pub fn data_threads(&self) -> usize {
         lock(&self.shared.placement).limit()

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use stor_device::Waker;
 use stor_replication::ids::{ConnId, Epoch, VolumeId};
@@ -47,6 +48,7 @@ pub(super) struct Shared {
     pub(super) space_checks: Mutex<SpaceChecks>,
     pub(super) resync_slots: Arc<ResyncSlots>,
     pub(super) checksum_cache: Mutex<Arc<CacheBudget>>,
+    pub(super) max_poll: Mutex<Duration>,
     /// Has one more reference for each replica that may exist only as open descriptors.
     pub(super) exit_guard: Arc<()>,
 }
@@ -167,6 +169,7 @@ impl Shared {
             space_checks: Mutex::default(),
             resync_slots: Arc::default(),
             checksum_cache: Mutex::new(CacheBudget::new(CacheBudget::DEFAULT_BYTES)),
+            max_poll: Mutex::default(),
             exit_guard: Arc::default(),
         })
     }

@@ -308,6 +308,7 @@ impl VolumeTask {
             sector_size: engine.sector_size,
             limits: engine.limits,
             timeouts: engine.timeouts,
+            max_poll: self.context.max_poll,
             snapshot: engine.snapshot,
             scrub: engine.scrub,
             encryption,
