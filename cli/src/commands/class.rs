@@ -7,7 +7,7 @@ use stor_api::client::Wish;
 use stor_api::name::TransportKind;
 use stor_api::objects::{
     Checksums, ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS,
-    DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS,
+    DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS, Locality,
 };
 
 use crate::commands::completion;
@@ -54,6 +54,9 @@ pub(crate) enum ClassVerb {
         /// Whether the volumes have checksums [default: on]
         #[arg(long, value_name = "on|off")]
         checksums: Option<Checksums>,
+        /// Whether a replica moves to the node that uses the volume [default: off]
+        #[arg(long, value_name = "best-effort|off")]
+        locality: Option<Locality>,
         /// Eject a replica that responds to nothing for this long: 500ms to 30s [default: 1.5s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         silence_timeout: Option<u32>,
@@ -96,6 +99,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             scrub_days,
             sector_size,
             checksums,
+            locality,
             silence_timeout,
             request_timeout,
             if_exists,
@@ -115,6 +119,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             });
             spec.sector_size = sector_size;
             spec.checksums = checksums;
+            spec.locality = locality;
             (spec.silence_timeout_ms, spec.request_timeout_ms) = (silence_timeout, request_timeout);
             if context.dry_run {
                 return context.out.plan(&context.client.plan_class(&spec).await?);
@@ -223,6 +228,13 @@ fn describe(class: &Class) -> String {
             "Checksums",
             &spec
                 .checksums
+                .map(|setting| setting.to_string())
+                .unwrap_or_default(),
+        )
+        .optional(
+            "Locality",
+            &spec
+                .locality
                 .map(|setting| setting.to_string())
                 .unwrap_or_default(),
         )

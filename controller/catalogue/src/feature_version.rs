@@ -75,6 +75,9 @@ pub const CHECKSUMS: u32 = 13;
 /// A file system can be frozen for a snapshot.
 pub const FREEZE: u32 = 14;
 
+/// A class can have data locality.
+pub const LOCALITY: u32 = 14;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -224,4 +227,5 @@ fn of_class(spec: &StoredClassSpec) -> u32 {
     when(spec.sector_size.is_some(), VOLUME_FORMATS)
         .max(when(!spec.timeouts.is_default(), CLASS_TIMEOUTS))
         .max(when(spec.checksums.is_some(), CHECKSUMS))
+        .max(when(spec.locality, LOCALITY))
 }

@@ -189,6 +189,8 @@ pub struct Volume {
     pub limits: RateLimits,
     /// The current timeouts of the volume's class.
     pub timeouts: crate::command::ClassTimeouts,
+    /// Whether the volume has data locality, by its property or else by its class.
+    pub locality: bool,
     /// The volume's class as it was before its placement rules were changed; see [`Volume::class_rules`].
     pub pinned_class: Option<StoredClassSpec>,
     /// How `row.min_in_sync` follows the replica count.

@@ -216,15 +216,15 @@ statements! {
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
     INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
-        sector_size, checksums, timeouts, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+        sector_size, checksums, timeouts, locality, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
-        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, revision = ? WHERE name = ?";
+        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, locality = ?, revision = ? WHERE name = ?";
     /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
     PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
     REVISE_CLASS_VOLUMES = "UPDATE volumes SET revision = ? WHERE class = ?";
@@ -276,6 +276,11 @@ statements! {
     VOLUME_IDS_DETACHING = "SELECT volume FROM attachments WHERE detaching = 1";
     VOLUME_IDS_REMOVAL_PENDING = "SELECT DISTINCT volume FROM replicas WHERE leaving = 1";
     VOLUME_IDS_REPLACED = "SELECT DISTINCT volume FROM replicas WHERE replaces IS NOT NULL AND in_sync = 1";
+    VOLUME_IDS_MOVING = "SELECT DISTINCT volume FROM replicas WHERE replaces IS NOT NULL";
+    VOLUME_IDS_NOT_LOCAL = "SELECT id FROM volumes v WHERE owner IN (SELECT node FROM pools) \
+        AND COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
+        (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) \
+        AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.volume = v.id AND r.node = v.owner)";
     VOLUME_IDS_GROWING = "SELECT id FROM volumes WHERE grow_to IS NOT NULL";
     VOLUME_IDS_UNVERIFIED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
     /// Volumes with a deferred deletion and no remaining live snapshot.
@@ -287,6 +292,8 @@ statements! {
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
         COALESCE((SELECT c.timeouts FROM classes c WHERE c.name = v.class), '{}') AS timeouts, \
+        COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
+        (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) AS locality, \
         (SELECT json_group_array(json_object('snapshot', k.snapshot, 'name', n.name, 'replica', k.replica, \
         'node', c.node, 'run', k.run, 'rate', k.rate, 'state', json_object('damaged', k.damaged, \
         'pending', json(IIF(k.pending, 'true', 'false')), 'offsets', json(k.offsets)))) FROM snapshot_checks k \

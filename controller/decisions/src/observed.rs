@@ -34,6 +34,9 @@ pub use self::software::{ControllerSoftware, SatelliteSoftware};
 pub use self::task_failures::TaskFailures;
 use crate::wait_clock::Overdue;
 
+/// Why no replica moves to the node on which a volume is attached at an epoch.
+pub type LocalityObstacles = BTreeMap<(VolumeId, Epoch), String>;
+
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A node without a report for this long is offline: three heartbeats, plus a margin for a busy machine.
@@ -64,6 +67,8 @@ pub struct Observations {
     leader_uptime: Duration,
     /// Overdue operations, as of the leader's last scan.
     pub overdue: Arc<Overdue>,
+    /// The result of the leader's last pass for data locality.
+    pub locality_obstacles: Arc<LocalityObstacles>,
     /// The state directory of each controller that has responded.
     pub controller_directories: Arc<BTreeMap<String, StateDirectory>>,
     /// The software of each controller that has responded.
@@ -87,6 +92,7 @@ impl Observations {
             conflicts: Vec::new(),
             leader_uptime: Duration::MAX,
             overdue: Arc::default(),
+            locality_obstacles: Arc::default(),
             controller_directories: Arc::default(),
             controller_software: Arc::default(),
             task_failures: Arc::default(),
@@ -261,6 +267,7 @@ pub struct Observed {
     pub duplicates: Duplicates,
     changes: watch::Sender<u64>,
     overdue: watch::Sender<Arc<Overdue>>,
+    locality_obstacles: watch::Sender<Arc<LocalityObstacles>>,
     controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
     controller_software: watch::Sender<Arc<BTreeMap<String, ControllerSoftware>>>,
     task_failures: watch::Sender<Arc<BTreeMap<&'static str, TaskFailures>>>,
@@ -274,6 +281,7 @@ impl Default for Observed {
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
             overdue: watch::Sender::default(),
+            locality_obstacles: watch::Sender::default(),
             controller_directories: watch::Sender::default(),
             controller_software: watch::Sender::default(),
             task_failures: watch::Sender::default(),
@@ -305,11 +313,17 @@ impl Observed {
         *self.lock() = Reports::default();
         self.duplicates.clear();
         self.set_overdue(Overdue::default());
+        self.set_locality_obstacles(LocalityObstacles::new());
     }
 
     /// Stores the result of a scan for overdue operations.
     pub fn set_overdue(&self, overdue: Overdue) {
         self.overdue.send_replace(Arc::new(overdue));
+    }
+
+    /// Stores the result of a pass for data locality.
+    pub fn set_locality_obstacles(&self, obstacles: LocalityObstacles) {
+        self.locality_obstacles.send_replace(Arc::new(obstacles));
     }
 
     /// Stores the state directories that the controllers have reported.
@@ -348,6 +362,7 @@ impl Observed {
             .collect();
         observations.conflicts = self.duplicates.conflicts(observations.now);
         observations.overdue = Arc::clone(&self.overdue.borrow());
+        observations.locality_obstacles = Arc::clone(&self.locality_obstacles.borrow());
         observations.controller_directories = Arc::clone(&self.controller_directories.borrow());
         observations.controller_software = Arc::clone(&self.controller_software.borrow());
         observations.task_failures = Arc::clone(&self.task_failures.borrow());

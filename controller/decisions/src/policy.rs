@@ -37,6 +37,9 @@ pub struct Timeouts {
     pub resync_backoff: Duration,
     /// An import or export ends when its client has been silent for this long.
     pub transfer_lease: Duration,
+    /// How long one node must use a healthy volume before data locality moves a replica there. It outlasts short
+    /// jobs and restart loops.
+    pub locality_delay: Duration,
 }
 
 impl Default for Timeouts {
@@ -45,6 +48,7 @@ impl Default for Timeouts {
             failed_clone_retention: Duration::from_mins(1),
             resync_backoff: Duration::from_secs(10),
             transfer_lease: Duration::from_secs(90),
+            locality_delay: Duration::from_mins(5),
         }
     }
 }
@@ -60,6 +64,7 @@ impl Timeouts {
                 "failed-clone-retention" => &mut timeouts.failed_clone_retention,
                 "resync-backoff" => &mut timeouts.resync_backoff,
                 "transfer-lease" => &mut timeouts.transfer_lease,
+                "locality-delay" => &mut timeouts.locality_delay,
                 _ => return None,
             };
             *timeout = Duration::from_secs(seconds.parse::<NonZeroU16>().ok()?.get().into());

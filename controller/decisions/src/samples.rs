@@ -36,6 +36,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
         timeouts: ClassTimeouts::default(),
+        locality: false,
         pinned_class: None,
         min_in_sync_policy: MinInSyncPolicy::default(),
         format: VolumeFormat::default(),

@@ -49,7 +49,10 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ("sys/fs/", "storctl volume set --iops --bandwidth"),
     ("AutoSnapshot/", "storctl schedule create"),
     ("BackupShipping/", "storctl backup create"),
-    ("DrbdOptions/auto-diskful", "linstor resource toggle-disk"),
+    (
+        "DrbdOptions/auto-diskful",
+        "storctl class set --locality best-effort",
+    ),
     (
         "DrbdOptions/AutoEvict",
         "the controllers' settings for rebuilding",

@@ -3,6 +3,7 @@
 //! A parameter is translated if Stor has an equivalent, and ignored if it only tunes the other product. It is
 //! rejected if the volume would otherwise lack data, protection or a placement that the class asks for.
 
+use stor_api::objects::Locality;
 use tonic::Status;
 
 use super::parameters::{Parameters, count, switch, words};
@@ -120,6 +121,7 @@ impl Parameters {
                 _ => return Err(invalid("enabled, disabled or ignored")),
             },
             "diskselector" | "nodeselector" => self.add_tags(value),
+            "datalocality" if value == "best-effort" => self.set_locality(Locality::BestEffort),
             "encryption" => self.encrypted |= switch(name, value)?,
             "layerlist" => {
                 for layer in words(&value.to_ascii_lowercase()) {
@@ -195,6 +197,17 @@ mod tests {
     }
 
     #[test]
+    fn own_locality_parameter_is_checked_and_wins() {
+        let parsed = parse("dataLocality: best-effort\nlocality: off").unwrap();
+        assert_eq!(parsed.properties.get("stor/locality").unwrap(), "off");
+        assert!(parse("locality: strict-local").is_err());
+        assert_eq!(
+            parse("dataLocality: strict-local").unwrap().ignored,
+            ["dataLocality"]
+        );
+    }
+
+    #[test]
     fn longhorn_class_is_translated() {
         let parsed = parse(
             "numberOfReplicas: 3
@@ -214,7 +227,8 @@ mod tests {
             mkfs_options: Some("-i size=1024".to_owned()),
             tags: words("ssd fast storage").collect(),
             spread: Some("zone".to_owned()),
-            ignored: words("dataLocality staleReplicaTimeout").collect(),
+            ignored: words("staleReplicaTimeout").collect(),
+            properties: [("stor/locality".into(), "best-effort".into())].into(),
             ..Parameters::default()
         };
         assert_eq!(parsed.unwrap(), expected);

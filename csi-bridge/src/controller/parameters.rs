@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use stor_api::objects::{Checksums, ClassSpec, Limits, Pool, SCHEDULE_PROPERTY, Volume};
+use stor_api::objects::{
+    Checksums, ClassSpec, LOCALITY_PROPERTY, Limits, Locality, Pool, SCHEDULE_PROPERTY, Volume,
+};
 use stor_api::size;
 use tonic::Status;
 
@@ -56,7 +58,7 @@ pub(super) struct Parameters {
     pub(super) file_system: Option<String>,
     /// The given parameters that have no effect.
     pub(super) ignored: Vec<String>,
-    /// Properties to store with the volume: its claim, its schedule and its location.
+    /// Properties to store with the volume: its claim, schedule, locality and location.
     pub(super) properties: BTreeMap<String, String>,
 }
 
@@ -107,9 +109,15 @@ impl Parameters {
 
     /// Whether the last step of `CreateVolume` has set the properties of the volume, which may then be in use.
     pub(super) fn was_applied_to(&self, volume: &Volume) -> bool {
+        // A restored volume inherits the locality from its backup.
         self.properties
             .keys()
-            .any(|key| volume.properties.contains_key(key))
+            .any(|key| key != LOCALITY_PROPERTY && volume.properties.contains_key(key))
+    }
+
+    pub(super) fn set_locality(&mut self, locality: Locality) {
+        self.properties
+            .insert(LOCALITY_PROPERTY.to_owned(), locality.to_string());
     }
 
     pub(super) fn add_tags(&mut self, list: &str) {
@@ -157,7 +165,10 @@ impl Parameters {
                     parsed.checksums = text().map(|text| text.parse()).transpose().map_err(invalid)?;
                 }
                 "mkfsoptions" => parsed.mkfs_options = text(),
-                "schedule" if value.is_empty() => {}
+                "locality" | "schedule" if value.is_empty() => {}
+                "locality" => parsed.set_locality(value.parse().map_err(|expected| {
+                    Status::invalid_argument(format!("invalid value for {name}: {value:?}; {expected}"))
+                })?),
                 "schedule" => {
                     let schedule = object_name("schedule", value)?.to_owned();
                     parsed.properties.insert(SCHEDULE_PROPERTY.to_owned(), schedule);
@@ -167,7 +178,7 @@ impl Parameters {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
                          pool, replicas, tags, spread, together, minInSync, sectorSize, encrypted, checksums, \
-                         mkfsOptions and schedule"
+                         locality, mkfsOptions and schedule"
                     )));
                 }
             }

@@ -13,6 +13,7 @@ mod enrollment;
 mod format;
 mod freeze;
 mod io;
+mod locality;
 mod node;
 mod node_check;
 mod pool;
@@ -36,6 +37,7 @@ pub use format::{
 };
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
+pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
     Transport,

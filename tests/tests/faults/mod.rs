@@ -26,6 +26,7 @@ mod file_damage;
 mod floods;
 pub(crate) mod handover;
 mod leader;
+mod locality;
 mod membership;
 mod migration;
 mod moving;

@@ -3,7 +3,7 @@
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use stor_api::name::TransportKind;
-use stor_api::objects::{Checksums, ClassChange, ClassDetails as Class, ClassRequest, ClassSpec};
+use stor_api::objects::{Checksums, ClassChange, ClassDetails as Class, ClassRequest, ClassSpec, Locality};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -48,6 +48,9 @@ pub(crate) struct SetArgs {
     /// Whether new volumes have checksums
     #[arg(long, value_name = "on|off", group = "change")]
     checksums: Option<Checksums>,
+    /// Whether a replica moves to the node that uses the volume
+    #[arg(long, value_name = "best-effort|off", group = "change")]
+    locality: Option<Locality>,
     /// Eject a replica that responds to nothing for this long: 500ms to 30s; '' for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     silence_timeout: Option<Timeout>,
@@ -97,6 +100,7 @@ impl SetArgs {
         change.scrub_days = self.scrub_days.map(|days| days.0);
         change.sector_size = self.sector_size;
         change.checksums = self.checksums;
+        change.locality = self.locality;
         change.silence_timeout_ms = self.silence_timeout.map(|timeout| timeout.0);
         change.request_timeout_ms = self.request_timeout.map(|timeout| timeout.0);
         change
@@ -130,6 +134,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
 fn effects_on_volumes(before: &ClassRequest, class: &Class) -> Vec<String> {
     let timeouts = |spec: &ClassRequest| (spec.silence_timeout_ms, spec.request_timeout_ms);
     let has_new_timeouts = timeouts(before) != timeouts(&class.spec);
+    let has_new_locality = before.locality != class.spec.locality;
     let checksums = class.spec.checksums.filter(|new| before.checksums != Some(*new));
     let before = &ClassSpec::from(before.clone());
     let after = &ClassSpec::from(class.spec.clone());
@@ -160,6 +165,9 @@ fn effects_on_volumes(before: &ClassRequest, class: &Class) -> Vec<String> {
         remarks.push(format!(
             "the checksums of {volumes} are unchanged; run `storctl volume set VOLUME --checksums {new}`"
         ));
+    }
+    if has_new_locality {
+        remarks.push(format!("the locality applies to {volumes} immediately"));
     }
     if has_new_timeouts {
         remarks.push(format!("the timeouts apply to {volumes} immediately"));

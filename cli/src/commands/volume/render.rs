@@ -163,6 +163,14 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
         .optional("Class", volume.class.as_deref().unwrap_or_default())
+        .optional(
+            "Locality",
+            &volume
+                .locality
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        )
         .optional("Properties", &properties(volume))
         .field("Min in sync", volume.min_in_sync.to_string())
         .field(

@@ -1,8 +1,8 @@
 //! Changes to the settings of a class.
 //!
 //! Existing volumes are pinned to the placement rules that they had; see [`crate::row::Volume::class_rules`].
-//! The transport, the scrub interval and the timeouts are always read from the class, so they apply to all its
-//! volumes.
+//! The transport, the scrub interval, the timeouts and the locality are always read from the class, so they
+//! apply to all its volumes.
 
 use super::{Apply, ApplyResult, Severity, expect_revision, json};
 use crate::command::{ClassTimeouts, StoredClassSpec};
@@ -45,6 +45,7 @@ impl Apply<'_> {
             .bind(spec.sector_size)
             .bind(spec.checksums)
             .bind(json(&spec.timeouts)?)
+            .bind(spec.locality)
             .bind(integer(self.index))
             .bind(&spec.name)
             .execute(&mut *self.conn)
@@ -88,6 +89,7 @@ fn has_same_placement(old: &StoredClassSpec, new: &StoredClassSpec) -> bool {
         sector_size: old.sector_size,
         checksums: old.checksums,
         timeouts: old.timeouts,
+        locality: old.locality,
         ..new.clone()
     };
     new_placement == *old

@@ -281,6 +281,7 @@ impl Apply<'_> {
             .bind(spec.sector_size)
             .bind(spec.checksums)
             .bind(json(&spec.timeouts)?)
+            .bind(spec.locality)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
@@ -371,6 +372,9 @@ fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String
     }
     if current.checksums != spec.checksums {
         return "it has another checksum setting".to_owned();
+    }
+    if current.locality != spec.locality {
+        return "it has another locality".to_owned();
     }
     if current.timeouts != spec.timeouts {
         return "it has other timeouts".to_owned();

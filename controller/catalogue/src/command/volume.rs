@@ -61,6 +61,9 @@ pub struct StoredClassSpec {
     /// The timeouts for the replicas of its volumes.
     #[serde(default, skip_serializing_if = "ClassTimeouts::is_default")]
     pub timeouts: ClassTimeouts,
+    /// Whether a replica moves to the node that uses the volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub locality: bool,
     /// Whether new volumes get checksums. `None`: if the cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
@@ -87,6 +90,7 @@ impl StoredClassSpec {
                 ("scrub days", spec.scrub_days.map(|days| days.to_string())),
                 ("silence timeout", spec.timeouts.silence_ms.map(millis)),
                 ("request timeout", spec.timeouts.request_ms.map(millis)),
+                ("locality", spec.locality.then(|| "best-effort".to_owned())),
             ]
         };
         let shown = |value: Option<String>| value.unwrap_or_else(|| "unset".to_owned());

@@ -126,6 +126,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 checksums: row.try_get("checksums")?,
                 sector_size: row.try_get("sector_size")?,
                 timeouts: json(row, "timeouts")?,
+                locality: row.try_get("locality")?,
             },
             volumes: row.try_get("volumes")?,
             revision: row.try_get("revision")?,
@@ -208,6 +209,7 @@ impl FromRow<'_, SqliteRow> for Volume {
                 target: row.try_get("min_in_sync_target")?,
             },
             timeouts: json(row, "timeouts")?,
+            locality: row.try_get("locality")?,
             limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,

@@ -296,6 +296,10 @@ pub enum VolumeFilter<'a> {
     FirstInUse(u64),
     /// Volumes with a running scrub.
     ScrubRunning,
+    /// Volumes with a replica that replaces another.
+    Moving,
+    /// Volumes with data locality whose owner has a pool but no replica.
+    NotLocal,
     /// Volumes whose row may be older than their data.
     Unverified,
 }
@@ -324,6 +328,8 @@ pub fn volumes_matching<'a>(
                 sqlx::query_scalar(sql::VOLUME_IDS_FIRST_IN_USE).bind(integer(count))
             }
             VolumeFilter::ScrubRunning => sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_RUNNING),
+            VolumeFilter::Moving => sqlx::query_scalar(sql::VOLUME_IDS_MOVING),
+            VolumeFilter::NotLocal => sqlx::query_scalar(sql::VOLUME_IDS_NOT_LOCAL),
             VolumeFilter::Unverified => sqlx::query_scalar(sql::VOLUME_IDS_UNVERIFIED),
         };
         let ids: Vec<String> = query.fetch_all(&mut *conn).await?;

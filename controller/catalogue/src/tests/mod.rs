@@ -181,6 +181,7 @@ async fn replaying_the_log_produces_the_same_database() {
         scrub_days: None,
         sector_size: None,
         timeouts: ClassTimeouts::default(),
+        locality: false,
         checksums: None,
     }))
     .await

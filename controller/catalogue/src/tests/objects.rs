@@ -136,6 +136,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
             scrub_days: None,
             sector_size: None,
             timeouts: ClassTimeouts::default(),
+            locality: false,
             checksums: None,
         })
     };

@@ -38,6 +38,7 @@ fn gold(replicas: u8, scrub_days: Option<u16>) -> StoredClassSpec {
         scrub_days,
         sector_size: None,
         timeouts: ClassTimeouts::default(),
+        locality: false,
         checksums: None,
     }
 }
@@ -220,5 +221,16 @@ async fn timeouts_require_all_controllers_to_be_upgraded() {
     for action in [Action::CreateClass(spec.clone()), change_class(spec)] {
         let rejected = c.run(action).await.unwrap_err().to_string();
         assert!(rejected.contains("every controller is upgraded"), "{rejected}");
+    }
+}
+
+#[test]
+fn class_with_locality_is_kept_from_older_controllers() {
+    let spec = StoredClassSpec {
+        locality: true,
+        ..gold(2, None)
+    };
+    for action in [Action::CreateClass(spec.clone()), change_class(spec)] {
+        assert_eq!(action.required_version(), feature_version::LOCALITY);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
-use stor_api::objects::{Limits, VolumeChange};
+use stor_api::objects::{LOCALITY_PROPERTY, Limits, Locality, VolumeChange};
 use stor_api::{name, size};
 use stor_catalogue::command::{
     self, Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties,
@@ -128,6 +128,15 @@ fn set_properties(
 ) -> Result<(Action, Vec<String>)> {
     name::check_properties(properties).map_err(OperationError::invalid)?;
     check_device_properties(&volume.name, properties)?;
+    if let Some(value) = properties
+        .get(LOCALITY_PROPERTY)
+        .filter(|value| !value.is_empty())
+        && let Err(expected) = value.parse::<Locality>()
+    {
+        return Err(OperationError::invalid(format!(
+            "invalid value for {LOCALITY_PROPERTY}: {value:?}; {expected}"
+        )));
+    }
     let action = Action::SetVolumeProperties(SetVolumeProperties {
         name: volume.name.clone(),
         expect,

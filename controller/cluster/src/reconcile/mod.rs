@@ -15,6 +15,7 @@ pub(crate) mod engine_rollout;
 #[cfg(test)]
 mod failed_pool_tests;
 mod index_reload;
+mod locality;
 mod multi_attach;
 mod node_expiry;
 mod node_reports;
@@ -67,6 +68,8 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(clones::Clones::default()),
             Box::new(backups::Dispatcher::default()),
             Box::new(rebalance::Rebalance),
+            // In the lane of the other tasks that move replicas, so that no two choose the same failure domain.
+            Box::new(locality::Locality::new(cluster.policy.timeouts.locality_delay)),
             Box::new(transfers::TransferExpiry),
             Box::new(schedules::Schedules),
         ],

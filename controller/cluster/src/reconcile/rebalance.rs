@@ -1,10 +1,10 @@
 //! The running rebalance: starts the planned moves, a limited number at a time, and ends it when none is left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::PlaceReplica;
+use stor_catalogue::command::{PlaceReplica, StoredClassSpec};
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_decisions::placement;
 use stor_decisions::placement::rebalance::{self, Plan};
@@ -37,6 +37,20 @@ impl Task for Rebalance {
 /// Plans at most `limit` moves for the cluster as it is now.
 pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, ClusterError> {
     let volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let (classes, nodes) = classes_and_nodes(view).await?;
+    Ok(rebalance::plan(
+        &volumes,
+        &classes,
+        nodes,
+        &view.observations,
+        limit,
+    ))
+}
+
+/// Loads what a planner of moves needs besides the volumes.
+pub(super) async fn classes_and_nodes(
+    view: &mut ReadView,
+) -> Result<(BTreeMap<String, StoredClassSpec>, Vec<placement::Node>), ClusterError> {
     let classes = load::classes_page(view.rows(), "", u64::from(u32::MAX)).await?;
     let classes = classes
         .into_iter()
@@ -45,13 +59,7 @@ pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, C
     let pools = load::pools(view.rows()).await?;
     let tenants = stor_catalogue::tenant::all(view.rows()).await?;
     let nodes = placement::nodes(&nodes, &pools, &tenants, &view.observations);
-    Ok(rebalance::plan(
-        &volumes,
-        &classes.collect(),
-        nodes,
-        &view.observations,
-        limit,
-    ))
+    Ok((classes.collect(), nodes))
 }
 
 /// The next commands of the rebalance, if one runs.

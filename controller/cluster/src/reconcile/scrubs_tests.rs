@@ -115,6 +115,7 @@ fn class_overrides_scrub_interval() {
             scrub_days: days,
             sector_size: None,
             timeouts: stor_catalogue::command::ClassTimeouts::default(),
+            locality: false,
             checksums: None,
         },
         volumes: 1,

@@ -16,6 +16,7 @@ pub(super) fn class(replicas: u8, tag: &str) -> StoredClassSpec {
         scrub_days: None,
         sector_size: None,
         timeouts: ClassTimeouts::default(),
+        locality: false,
         checksums: None,
     }
 }

@@ -245,6 +245,13 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--checksums",
                 "on by default",
             ),
+            optional(
+                "locality",
+                "Move a replica to the node that uses the volume",
+                OneOf(&["best-effort", "off"]),
+                "--locality",
+                "off by default",
+            ),
         ],
         page: "/ui/classes",
         ..DEFAULTS

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{Class, Controller, ControllerRole, Schedule, Tenant, Token};
+use stor_api::objects::{ClassDetails, Controller, ControllerRole, Schedule, Tenant, Token};
 use stor_api::size;
 
 use crate::actions::button;
@@ -43,19 +43,21 @@ pub(crate) async fn classes(session: Session) -> Response {
             "Pool",
             "Tags",
             "Spread over",
+            "Locality",
             "Transport",
             ">Volumes",
             ">",
         ],
         empty: "No classes yet. A class saves the replica count and placement rules for new volumes.",
     };
-    let row = |Class { spec, volumes, .. }: &Class| {
+    let row = |ClassDetails { spec, volumes, .. }: &ClassDetails| {
         [
             text(&spec.name),
             number(spec.replicas),
             optional(spec.pool.as_ref()),
             chips(&spec.tags),
             optional(spec.spread.as_ref()),
+            optional(spec.locality.map(|locality| locality.to_string()).as_ref()),
             optional(spec.transport.as_ref()),
             html! { a href={ "/ui/volumes?class=" (spec.name) } { (volumes) } },
             button(&session, "class-delete", &[("class", &spec.name)]),

@@ -150,6 +150,15 @@ fn details(volume: &VolumeDetails) -> Markup {
             html! { @if volume.protected { "Against deletion and rollback" } @else { "None" } },
         ),
         ("Class", optional(volume.class.as_ref())),
+        (
+            "Locality",
+            text(
+                volume
+                    .locality
+                    .as_ref()
+                    .map_or_else(|| "off".to_owned(), ToString::to_string),
+            ),
+        ),
         ("Tenant", optional(volume.tenant.as_ref())),
         ("Minimum in sync", widgets::number(volume.min_in_sync)),
         (

@@ -419,6 +419,7 @@ fn class_change_keeps_the_online_replica() {
         scrub_days: None,
         sector_size: None,
         timeouts: ClassTimeouts::default(),
+        locality: false,
         checksums: None,
     };
     for offline_index in [0, 1] {

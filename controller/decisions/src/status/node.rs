@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use stor_api::objects::{
-    ClassDetails, ClassSpec, Disk, Event, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState, Orphan,
-    Pool, PoolState, Severity, Transport,
+    ClassDetails, ClassSpec, Disk, Event, Locality, Mount, Node, NodeDetails, NodeKind, NodeLeaving,
+    NodeState, Orphan, Pool, PoolState, Severity, Transport,
 };
 use stor_catalogue::{command, row};
 use stor_proto::satellite as proto;
@@ -129,6 +129,7 @@ pub fn class(row: &row::Class) -> ClassDetails {
     class.spec.checksums = spec.checksums.map(Into::into);
     class.spec.silence_timeout_ms = spec.timeouts.silence_ms;
     class.spec.request_timeout_ms = spec.timeouts.request_ms;
+    class.spec.locality = spec.locality.then_some(Locality::BestEffort);
     (class.volumes, class.revision) = (row.volumes, row.revision);
     class
 }

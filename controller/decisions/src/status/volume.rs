@@ -13,6 +13,7 @@ use stor_replication::volume_row::SyncState;
 use crate::observed::{LOST_AFTER, Observations};
 use crate::offline_use::{self, OfflineUse};
 use crate::placement::failed_pools;
+use crate::placement::rebalance::locality;
 use crate::{drbd_device, recovery};
 
 /// Like [`volume`], with the volume's format and the use of its devices.
@@ -42,6 +43,7 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     let attached = row.row.owner.iter().chain(row.secondaries.keys());
     details.growing_on = attached.filter(is_growing).cloned().collect();
     details.protected = row.protected;
+    details.locality = locality::status(row, observed);
     details.checksums = super::checksums::status(row, observed);
     details.retired = row.deletion_deferred;
     details

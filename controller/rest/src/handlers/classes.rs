@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Page};
+use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Locality, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{ChangeClass, DeleteClass, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
@@ -107,13 +107,15 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
         sector_size: check_sector_size(spec.sector_size)?,
         checksums: spec.checksums.map(Checksums::is_on),
         timeouts: class_timeouts::check(spec.silence_timeout_ms, spec.request_timeout_ms)?,
+        locality: spec.locality == Some(Locality::BestEffort),
     })
 }
 
 /// Change a class.
 ///
 /// Existing volumes keep their replica count and placement rules until the class is applied to them again. The
-/// scrub interval and the timeouts apply to them immediately, and the transport when they are next attached.
+/// scrub interval, the timeouts and the locality apply to them immediately, and the transport when they are next
+/// attached.
 #[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
     request_body = ClassChange, responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
 pub(super) async fn set(
@@ -132,6 +134,9 @@ pub(super) async fn set(
         changed.checksums = update.checksums.or(row.spec.checksums.map(Checksums::from));
         changed.silence_timeout_ms = update.silence_timeout_ms.unwrap_or(row.spec.timeouts.silence_ms);
         changed.request_timeout_ms = update.request_timeout_ms.unwrap_or(row.spec.timeouts.request_ms);
+        changed.locality = update
+            .locality
+            .or(row.spec.locality.then_some(Locality::BestEffort));
         let spec = validate(changed)?;
         let changes = spec.changes_from(&row.spec);
         // The command replaces all settings, so it must not overwrite a concurrent change.

@@ -7,7 +7,9 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{ChecksumStatus, Checksums, ClassSpec, Volume, VolumeAdoption, VolumeSpec};
+use super::{
+    ChecksumStatus, Checksums, ClassSpec, Locality, LocalityStatus, Volume, VolumeAdoption, VolumeSpec,
+};
 
 /// The sector size of a volume that requests none.
 pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
@@ -139,6 +141,9 @@ pub struct VolumeDetails {
     /// The checksums and the known damage.
     #[serde(default)]
     pub checksums: ChecksumStatus,
+    /// Whether the volume has a replica where it is used. Absent if its data locality is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<LocalityStatus>,
 }
 
 impl VolumeDetails {
@@ -158,6 +163,7 @@ impl VolumeDetails {
             retired: false,
             protected: false,
             checksums: ChecksumStatus::default(),
+            locality: None,
         }
     }
 }
@@ -268,6 +274,9 @@ pub struct ClassRequest {
     /// least twice the silence timeout. Default: 10000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_timeout_ms: Option<u32>,
+    /// Whether a replica moves to the node that uses the volume. Default: off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
     /// Checksums of new volumes. Default: on if the whole cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<Checksums>,
@@ -287,6 +296,7 @@ impl From<ClassSpec> for ClassRequest {
             sector_size: None,
             silence_timeout_ms: None,
             request_timeout_ms: None,
+            locality: None,
             checksums: None,
         }
     }

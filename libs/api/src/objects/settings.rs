@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::{Checksums, ClassSpec};
+use super::{Checksums, ClassSpec, Locality};
 
 /// The silence timeout of a volume whose class sets none, in milliseconds.
 pub const DEFAULT_SILENCE_TIMEOUT_MS: u32 = 1500;
@@ -63,6 +63,9 @@ pub struct ClassChange {
     /// Checksums of new volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<Checksums>,
+    /// Whether a replica moves to the node that uses the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
 }
 
 /// Wraps a field that is present in `Some`, which distinguishes null from an absent field.

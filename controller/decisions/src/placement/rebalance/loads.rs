@@ -105,7 +105,7 @@ impl Load {
         (u128::from(weight) << 48) / u128::from(self.capacity)
     }
 
-    fn percent_at(&self, used: u64) -> u64 {
+    pub(super) fn percent_at(&self, used: u64) -> u64 {
         u64::try_from(u128::from(used) * 100 / u128::from(self.capacity)).unwrap_or(u64::MAX)
     }
 
@@ -121,11 +121,20 @@ impl Load {
         !self.filesystem.is_empty() && self.filesystem == other.filesystem
     }
 
-    /// Whether any move to `target` is worth considering. A replica stays on its kind of storage: a pool with the
-    /// same name or the same tags.
+    /// Whether the pool stays below the fill level at which a rebalance relieves it.
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+        self.percent_at(self.used + bytes) < HIGH_PERCENT
+    }
+
+    /// A replica stays on its kind of storage: a pool with the same name or the same tags.
+    pub(super) fn is_like(&self, pool: &str, tags: &[String]) -> bool {
+        self.location.1 == pool || self.tags == tags
+    }
+
+    /// Whether any move to `target` is worth considering.
     pub(super) fn may_move_to(&self, target: &Self) -> bool {
-        let alike = self.location.1 == target.location.1 || self.tags == target.tags;
-        alike && (self.exceeds(target) || self.is_nearly_full() && !target.is_nearly_full())
+        target.is_like(&self.location.1, &self.tags)
+            && (self.exceeds(target) || self.is_nearly_full() && !target.is_nearly_full())
     }
 
     /// Whether moving a replica to `target` improves the balance, or relieves a nearly full pool.

@@ -6,6 +6,7 @@
 //! resulting cluster has an empty plan even if the weights drift a little.
 
 mod loads;
+pub mod locality;
 #[cfg(test)]
 mod tests;
 
@@ -56,14 +57,7 @@ pub fn plan(
     observed: &Observations,
     limit: usize,
 ) -> Plan {
-    let mut planner = Planner {
-        footprints: footprints(volumes, observed),
-        loads: loads(&nodes, observed),
-        volumes: volumes.to_vec(),
-        classes,
-        nodes,
-        forbidden: BTreeSet::new(),
-    };
+    let mut planner = Planner::new(volumes, classes, nodes, observed);
     let mut plan = Plan {
         moving: planner.count_replicas(observed),
         planned: Vec::new(),
@@ -88,7 +82,23 @@ struct Planner<'a> {
     forbidden: BTreeSet<(usize, ReplicaId, usize)>,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn new(
+        volumes: &[Volume],
+        classes: &'a BTreeMap<String, StoredClassSpec>,
+        nodes: Vec<Node>,
+        observed: &Observations,
+    ) -> Self {
+        Self {
+            footprints: footprints(volumes, observed),
+            loads: loads(&nodes, observed),
+            volumes: volumes.to_vec(),
+            classes,
+            nodes,
+            forbidden: BTreeSet::new(),
+        }
+    }
+
     /// Adds every replica to the load of its pool, and returns the moves in progress. These count as
     /// complete.
     fn count_replicas(&mut self, observed: &Observations) -> Vec<Move> {
@@ -119,7 +129,10 @@ impl Planner<'_> {
                     continue;
                 }
                 load.weight += footprint.weight;
-                load.movable.extend(movable.then_some((index, *replica)));
+                // Data locality would move this replica back.
+                let is_local = volume.locality && volume.row.owner.as_ref() == Some(&member.node);
+                load.movable
+                    .extend((movable && !is_local).then_some((index, *replica)));
                 if old.is_some() && member.state != SyncState::InSync {
                     load.used += footprint.bytes;
                 }
@@ -147,7 +160,7 @@ impl Planner<'_> {
                     {
                         continue;
                     }
-                    if let Some(placement) = self.allowed(self.volumes.get(*volume)?, *replica, target) {
+                    if let Ok(placement) = self.allowed(self.volumes.get(*volume)?, *replica, target) {
                         found = Some((*from, key, placement));
                         break 'search;
                     }
@@ -160,19 +173,18 @@ impl Planner<'_> {
         Some((described, placement))
     }
 
-    /// The placement in the target, if the rules of the volume, its class and its tenant allow it.
-    fn allowed(&self, volume: &Volume, replica: ReplicaId, target: &Load) -> Option<Placement> {
+    /// The placement in the target, or the rule of the volume, its class or its tenant that forbids it.
+    fn allowed(&self, volume: &Volume, replica: ReplicaId, target: &Load) -> Result<Placement, String> {
         let (node, pool) = &target.location;
         let class = volume
             .spec
             .class
             .as_ref()
             .and_then(|class| self.classes.get(class));
-        if placement_spec(&volume.spec, volume.class_rules(class))
-            .pool
-            .is_some_and(|own| own != *pool)
+        if let Some(own) = placement_spec(&volume.spec, volume.class_rules(class)).pool
+            && own != *pool
         {
-            return None;
+            return Err(format!("the volume requires pool {own}"));
         }
         let constraints = ReplicaConstraints {
             node: Some(node.clone()),
@@ -184,15 +196,14 @@ impl Planner<'_> {
             .nodes
             .iter()
             .filter(|one| one.name == *node || holds(&one.name));
-        single_placement(
-            place_additional(
-                volume,
-                class,
-                &constraints,
-                &involved.cloned().collect::<Vec<_>>(),
-            )
-            .ok()?,
-        )
+        let involved: Vec<_> = involved.cloned().collect();
+        match place_additional(volume, class, &constraints, &involved) {
+            Ok(placement) => single_placement(placement).ok_or_else(String::new),
+            Err(rejection) => {
+                let of_target = rejection.decisions.into_iter().filter(|one| one.node == *node);
+                Err(of_target.map(|one| one.reason).collect())
+            }
+        }
     }
 
     fn apply(&mut self, index: usize, replica: ReplicaId, from: usize, to: usize) -> Option<Move> {

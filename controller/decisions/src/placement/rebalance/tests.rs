@@ -1,3 +1,5 @@
+mod locality;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -95,13 +97,17 @@ impl Cluster {
         status
     }
 
-    fn plan(&self) -> Plan {
+    fn observed(&self) -> Observations {
         let now = Instant::now();
         let node_report = |node: &Node| {
             let node_report = NodeReport::new(self.status(node), now, String::new());
             (node.name.clone(), Arc::new(node_report))
         };
-        let observed = Observations::new(self.nodes.iter().map(node_report).collect(), now);
+        Observations::new(self.nodes.iter().map(node_report).collect(), now)
+    }
+
+    fn plan(&self) -> Plan {
+        let observed = self.observed();
         plan(&self.volumes, &self.classes, self.nodes.clone(), &observed, 1000)
     }
 
@@ -202,6 +208,7 @@ fn rebalance_respects_every_placement_rule() {
             scrub_days: None,
             sector_size: None,
             timeouts: stor_catalogue::command::ClassTimeouts::default(),
+            locality: false,
             checksums: None,
         };
         for volume in &mut cluster.volumes {
