@@ -242,6 +242,8 @@ mod list {
         GrownIsClean "G3" "the added range is not marked in the out-of-sync maps";
         WindowIgnoresClients "G4" "the resync window does not shrink under client load";
         SlotNotNeeded "G5" "a resync copies without a slot of the target's node";
+        SlowLeavesOne "G6" "a slow replica is removed although only one other is in sync";
+        SlowStaysOut "G6" "a slow replica stays excluded when another replica fails";
         StopOpen "H1" "a stopping engine accepts new requests";
         StopTooEarly "H2" "a stopping engine does not wait for requests in flight";
         StopUnflushed "H3" "a shutdown declares all regions clean before its flush completes";

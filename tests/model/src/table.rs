@@ -81,6 +81,11 @@ pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
         "The limit only delays a resync, and the model has one volume",
     ),
     (
+        "G6",
+        "a slow replica is excluded",
+        "The rule only chooses the time of a removal and of a resync, and the model has no time",
+    ),
+    (
         "H4",
         "the next primary is one of the secondaries",
         "The catalogue chooses the node for the next epoch, and the choice does not affect the model. The \

@@ -47,6 +47,7 @@ pub(crate) fn first_failing_seed(
 pub(crate) fn seeds_for(mutation: Mutation, count: u64) -> impl Iterator<Item = u64> {
     let features = match mutation.rule() {
         "R17" => simulation::WITH_UNALIGNED,
+        "G6" => simulation::WITH_SLOW_DISK,
         rule if rule.starts_with('K') => simulation::WITH_CHECKSUMS,
         _ => 0,
     };

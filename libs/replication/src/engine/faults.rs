@@ -14,7 +14,7 @@ use crate::volume_row::EjectReason;
 
 /// An in-sync replica is slow if its average write latency reaches this value and is at least [`SLOW_FACTOR`]
 /// times that of the fastest in-sync replica. A busy hard disk stays below this value.
-const SLOW_LATENCY: Duration = Duration::from_millis(100);
+pub(super) const SLOW_LATENCY: Duration = Duration::from_millis(100);
 const SLOW_FACTOR: u32 = 4;
 /// The average latency expires this long after its latest sample.
 const LATENCY_TTL: Duration = Duration::from_secs(5);
@@ -35,6 +35,9 @@ pub enum ReplicaFault {
         latency: Duration,
         /// The average write latency of the fastest in-sync replica.
         fastest: Duration,
+        /// The replica is slow enough, and has been for long enough, to be excluded or replaced (G6).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        persistent: bool,
     },
     /// The replica's pool is full.
     NoSpace,
@@ -108,13 +111,18 @@ impl<P: Payload> Engine<P> {
             Some(ReplicaFault::DiskFailed)
         } else if unreachable {
             Some(ReplicaFault::Unreachable)
+        } else if peer.speed.is_excluded() {
+            peer.speed.fault()
         } else if self.is_delayed(now, replica, peer) && !peer.resync_failed {
             // The replica gets no request that could disprove its last timeout.
             None
         } else if peer.timed_out || !peer.is_open() {
             Some(ReplicaFault::Stalled)
         } else {
-            self.slowness(now, peer).filter(|_| member)
+            peer.speed
+                .fault()
+                .or_else(|| self.slowness(now, peer))
+                .filter(|_| member)
         }
     }
 
@@ -124,7 +132,10 @@ impl<P: Payload> Engine<P> {
             .in_sync_peers()
             .filter_map(|(_, member)| member.write_latency.get(now))
             .min()?;
-        (latency >= SLOW_LATENCY.max(fastest * SLOW_FACTOR))
-            .then_some(ReplicaFault::Slow { latency, fastest })
+        (latency >= SLOW_LATENCY.max(fastest * SLOW_FACTOR)).then_some(ReplicaFault::Slow {
+            latency,
+            fastest,
+            persistent: false,
+        })
     }
 }

@@ -4,7 +4,7 @@
 use super::connection::MAX_RECONNECT_DELAY;
 use super::peer::Link;
 use super::resync::full_source::NoSpaceRetry;
-use super::{Command, Engine, LinkId};
+use super::{Command, Engine, FIRST_INTERNAL_IO, LinkId};
 use crate::authorization::AttachTokenRejection;
 use crate::body::{Body, Payload};
 use crate::ids::{CacheId, ConfigSeq, IoId, Milestone, OpId, ReplicaId};
@@ -38,6 +38,8 @@ pub(super) enum Purpose {
     /// The two requests of the current confirmation step.
     Survey,
     Confirm,
+    /// A flush that shows whether an excluded replica is still slow (G6).
+    SpeedTest,
     /// The response only renews the lease.
     Ping,
     /// A keepalive sent before the promise. The response only shows that the replica is alive.
@@ -290,13 +292,17 @@ impl<P: Payload> Engine<P> {
                     .values()
                     .any(|pending| pending.purpose.survives_reconnect());
         }
+        let latency = now.since(sent.at);
         if sent.kind == Kind::Write {
-            peer.write_latency.record(now, now.since(sent.at));
+            peer.write_latency.record(now, latency);
         }
-        if matches!(sent.purpose, Purpose::Io(_))
+        if let Purpose::Io(io) = sent.purpose
             && matches!(sent.kind, Kind::Read | Kind::Write | Kind::Flush)
         {
-            peer.counters.latency.record(now.since(sent.at));
+            peer.counters.latency.record(latency);
+            if sent.kind != Kind::Read && io.0 < FIRST_INTERNAL_IO {
+                peer.speed.record(latency, sent.length);
+            }
         }
         match sent.kind {
             Kind::Write | Kind::Zero => {
@@ -325,6 +331,7 @@ impl<P: Payload> Engine<P> {
             }
             Purpose::Digest(number) => self.on_digest_response(replica, number, body.bytes()),
             Purpose::Survey => self.on_survey(replica, body.bytes()),
+            Purpose::SpeedTest => peer.on_speed_test(latency),
             Purpose::Ping | Purpose::Keepalive | Purpose::Confirm => {}
         }
         // A resync may be waiting for this response to drain its earlier requests.

@@ -122,7 +122,7 @@ struct Proposal {
 struct PendingRemoval {
     since: Time,
     members: Vec<ReplicaId>,
-    /// The removal was requested, and is not caused by a failure.
+    /// The removal is not caused by a failure: it was requested (G2), or the replica is slow (G6).
     requested: bool,
 }
 
@@ -138,6 +138,8 @@ pub struct Engine<P> {
     peers: BTreeMap<ReplicaId, Peer<P>>,
     /// Mask of the replicas that must acknowledge a write: the in-sync set and a joining replica.
     required: u16,
+    /// Mask of the resync target on trial (G6). Requests that it was sent wait for it.
+    on_trial: u16,
     /// Writes and flushes do not complete until an in-sync replica has stored the current view (R2).
     awaiting_view: bool,
     proposal: Option<Proposal>,
@@ -177,6 +179,8 @@ pub struct Engine<P> {
     snapshots: Snapshots,
     scrubs: Scrubs,
     milestones: Milestones,
+    /// The start of the period over which the speeds of the replicas are compared (G6).
+    period_start: Time,
     counters: Counters,
     advance_at: Time,
     clean_at: Time,
@@ -201,6 +205,7 @@ impl<P: Payload> Engine<P> {
             phase: Phase::Starting { since: now },
             peers: BTreeMap::new(),
             required: 0,
+            on_trial: 0,
             // The previous engine may have removed a replica and crashed before any other replica stored the
             // new view (R2).
             awaiting_view: !mutation!(NoStoredView),
@@ -232,6 +237,7 @@ impl<P: Payload> Engine<P> {
             snapshots: Snapshots::default(),
             scrubs: Scrubs::default(),
             milestones: Milestones::default(),
+            period_start: now,
             counters: Counters::default(),
             advance_at: now,
             clean_at: now,
@@ -331,6 +337,7 @@ impl<P: Payload> Engine<P> {
             Phase::Starting { .. } | Phase::Active | Phase::Stopping { .. } => {
                 self.poll_links(now, out);
                 self.poll_silence(now, out);
+                self.poll_speeds(now, out);
                 self.remove_unreachable(now, out);
                 self.start_when_ready(now, out);
                 self.poll_repairs(now, out);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::connection::MIN_RECONNECT_DELAY;
 use super::damage::LostSectors;
 use super::faults::Latency;
+use super::membership::slow_replica::Speed;
 use super::message::{Purpose, Sent};
 use super::resync::Resync;
 use super::silence::Probe;
@@ -104,6 +105,7 @@ pub(super) struct Peer<P> {
     /// The sectors that no source could read for a resync of this replica (K8).
     pub(super) unreadable: LostSectors,
     pub(super) write_latency: Latency,
+    pub(super) speed: Speed,
     pub(super) counters: ReplicaCounters,
     /// The resync of this replica, if one is running.
     pub(super) resync: Option<Resync>,
@@ -151,6 +153,7 @@ impl<P> Peer<P> {
             has_unconfirmed: false,
             unreadable: LostSectors::default(),
             write_latency: Latency::default(),
+            speed: Speed::default(),
             counters: ReplicaCounters::default(),
             resync: None,
             resync_at: Time::default(),

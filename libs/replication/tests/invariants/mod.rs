@@ -22,6 +22,7 @@ mod g2_replica_removal;
 mod g3_grow;
 mod g4_resync_window;
 mod g5_resync_slots;
+mod g6_slow_replica;
 mod h1_switchover;
 mod k1_checksum_table;
 mod k5_healing;

@@ -8,7 +8,8 @@
 //! Two fifths of the seeds also run scrubs, and finally corrupt blocks that another scrub has to repair. A
 //! third of the seeds create snapshots. Adding 2^40 to a seed gives the same world with snapshots. Adding
 //! 2^41 gives it with unaligned requests, and every run repeats a fifth of its seeds in that way. Adding 2^42 gives
-//! it with checksums and damage, and every run repeats half of its seeds in that way.
+//! it with checksums and damage, and every run repeats half of its seeds in that way. Adding 2^43 gives it with a
+//! slow disk, for a twentieth of the seeds.
 //!
 //! `STOR_SIM_SEEDS=n` runs n seeds starting at `STOR_SIM_FIRST` (default: 2000 seeds starting at 1, in four
 //! tests). The tests in `quick` run the first 300 of them. `night` runs many seeds and collects the failures.
@@ -41,6 +42,7 @@ pub(crate) mod rng;
 mod rollbacks;
 mod scrubs;
 mod silence;
+mod slow_disks;
 mod snapshot_rebuilds;
 mod snapshots;
 mod sweep;
@@ -55,7 +57,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
 use world::{SECOND, World};
-pub(crate) use world::{WITH_CHECKSUMS, WITH_UNALIGNED};
+pub(crate) use world::{WITH_CHECKSUMS, WITH_SLOW_DISK, WITH_UNALIGNED};
 
 /// Maximum number of trace lines that are kept.
 pub(crate) const MAX_TRACE_LINES: usize = 200_000;
@@ -87,6 +89,8 @@ pub(crate) struct Outcome {
     pub(crate) rollbacks: u64,
     /// Number of checksum errors that were repaired.
     pub(crate) healed: u64,
+    /// A slow replica was excluded.
+    pub(crate) excluded: bool,
     pub(crate) log: Vec<String>,
 }
 
@@ -113,6 +117,7 @@ pub(crate) fn run_world(mut world: World) -> Outcome {
         scrubs: (world.scrubs.finished, world.scrubs.repaired),
         rollbacks: world.rollbacks.count,
         healed: world.checksums.repaired,
+        excluded: world.slow_disk.was_excluded,
         log: world.log.into_iter().flatten().collect(),
     }
 }
@@ -150,6 +155,7 @@ fn run_until(world: &mut World, limit: u64, mut done: impl FnMut(&World) -> bool
         if steps.is_multiple_of(64) {
             world.check_consistent(false);
             world.check_changed_snapshots();
+            world.note_slow_replicas();
         }
         if world.violation.is_some() {
             return false;
@@ -293,6 +299,7 @@ struct Totals {
     repaired: AtomicU64,
     rollbacks: AtomicU64,
     healed: AtomicU64,
+    excluded: AtomicU64,
     failed: Mutex<Vec<(u64, String)>>,
 }
 
@@ -312,6 +319,8 @@ impl Totals {
         self.rebuilt.fetch_add(outcome.rebuilt, Ordering::Relaxed);
         self.scrubs.fetch_add(outcome.scrubs.0, Ordering::Relaxed);
         self.repaired.fetch_add(outcome.scrubs.1, Ordering::Relaxed);
+        self.excluded
+            .fetch_add(outcome.excluded.into(), Ordering::Relaxed);
         self.healed.fetch_add(outcome.healed, Ordering::Relaxed);
         self.rollbacks.fetch_add(outcome.rollbacks, Ordering::Relaxed);
         if let Some(violation) = outcome.violation {
@@ -339,6 +348,8 @@ impl Totals {
         let rollbacks = self.rollbacks.into_inner();
         let healed = self.healed.into_inner();
         println!("{rollbacks} disks rolled back, {healed} checksum errors repaired");
+        let excluded = self.excluded.into_inner();
+        println!("{excluded} slow replicas excluded");
         let failed = self.failed.into_inner().unwrap();
         if let Some((seed, violation)) = failed.iter().min() {
             let log = run(*seed, true).log;
@@ -364,6 +375,7 @@ impl Totals {
         assert!(snapshots > seeds / 3, "too few snapshots were created");
         assert!(rebuilt > seeds / 10, "too few snapshot replicas were rebuilt");
         assert!(rollbacks > seeds / 10, "too few disks were rolled back");
+        assert!(excluded >= seeds / 500, "too few slow replicas were excluded");
         let with_checksums = self.with_checksums.into_inner();
         assert!(healed > with_checksums, "too few checksum errors were repaired");
         assert!(repaired > seeds - with_checksums, "too few extents were repaired");
@@ -376,13 +388,14 @@ fn command(seed: u64) -> String {
     )
 }
 
-/// Returns `count` seeds from `first` on, and their repetitions with unaligned requests and with checksums.
+/// Returns `count` seeds from `first` on, and their repetitions with further features.
 fn seeds_from(first: u64, count: u64) -> Vec<u64> {
     let shares = [
         (0, 1),
         (WITH_UNALIGNED, UNALIGNED_SHARE),
         (WITH_CHECKSUMS, 2),
         (WITH_CHECKSUMS | WITH_UNALIGNED, 2 * UNALIGNED_SHARE),
+        (WITH_SLOW_DISK, 20),
     ];
     let shares = shares.into_iter().filter(|(bits, _)| first & bits == 0);
     shares

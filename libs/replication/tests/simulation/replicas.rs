@@ -221,6 +221,7 @@ impl World {
                 } else {
                     delay
                 };
+                let delay = delay + self.slow_disk.delay(node, self.now, action == DiskAction::Flush);
                 let (_, disk) = self.nodes[node].store.as_mut().unwrap();
                 disk.begin(op, action);
                 self.after(delay, SimEvent::DiskDone(node, process, op));

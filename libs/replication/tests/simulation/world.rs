@@ -23,6 +23,7 @@ use super::oracle::Oracle;
 use super::rng::Rng;
 use super::rollbacks::Rollbacks;
 use super::scrubs::Scrubs;
+use super::slow_disks::SlowDisk;
 use super::snapshots::Snapshots;
 use super::unaligned::Unaligned;
 
@@ -42,6 +43,8 @@ pub(crate) const WITH_SNAPSHOTS: u64 = 1 << 40;
 pub(crate) const WITH_UNALIGNED: u64 = 1 << 41;
 /// Seed bit that enables checksums, and damage throughout the run.
 pub(crate) const WITH_CHECKSUMS: u64 = 1 << 42;
+/// Seed bit that makes one disk slow.
+pub(crate) const WITH_SLOW_DISK: u64 = 1 << 43;
 /// Step limit of a run. It is far above what any seed needs, so reaching it indicates a livelock.
 const MAX_STEPS: u64 = 30_000_000;
 
@@ -259,6 +262,7 @@ pub(crate) struct World {
     pub(crate) checksums: Checksums,
     pub(crate) rollbacks: Rollbacks,
     pub(crate) unaligned: Unaligned,
+    pub(crate) slow_disk: SlowDisk,
     /// The incomplete writes, each with the epoch of the engine that handles it.
     pub(crate) incomplete_writes: BTreeMap<u64, Epoch>,
     /// The highest epoch that has completed a client request.
@@ -324,6 +328,7 @@ impl World {
     pub(crate) fn with_seed_list(seed: u64, trace: bool, list: &str) -> Self {
         let (unaligned, seed) = (seed & WITH_UNALIGNED != 0, seed & !WITH_UNALIGNED);
         let (checksums, seed) = (seed & WITH_CHECKSUMS != 0, seed & !WITH_CHECKSUMS);
+        let (slow_disk, seed) = (seed & WITH_SLOW_DISK != 0, seed & !WITH_SLOW_DISK);
         let number = seed & !WITH_SNAPSHOTS;
         let mut rng = Rng::new(number);
         let mut plan = Plan::new(&mut rng);
@@ -342,6 +347,9 @@ impl World {
         let keeps_replicas = legacy || plan.checksums == Usage::Strict;
         let mut world = Self::with(rng, plan, trace);
         world.snapshots = Snapshots::new(seed);
+        if slow_disk {
+            world.slow_disk = SlowDisk::new(seed, &mut world.plan);
+        }
         if unaligned {
             world.unaligned = Unaligned::new(seed, &world.plan.hot);
         }
@@ -450,6 +458,7 @@ impl World {
             checksums: Checksums::default(),
             rollbacks: Rollbacks::new(0, false),
             unaligned: Unaligned::default(),
+            slow_disk: SlowDisk::default(),
             incomplete_writes: BTreeMap::new(),
             acking: Epoch(0),
             serving: Epoch(0),
@@ -590,6 +599,11 @@ impl World {
             SimEvent::ControlPlane => self.poll_control_plane(),
             SimEvent::TableIoDone(node, process, index) => self.table_io_done(node, process, index),
             SimEvent::Damage => self.inject_damage(),
+            SimEvent::Fault | SimEvent::Inject(_) | SimEvent::Kill(..)
+                if time < self.slow_disk.calm_until =>
+            {
+                self.at(self.slow_disk.calm_until, event);
+            }
             SimEvent::Fault => self.fault(),
             SimEvent::Inject(fault) => self.inject(fault),
             SimEvent::Kill(node, downtime) => self.kill_satellite(node, downtime),

@@ -113,7 +113,12 @@ fn fault(fault: &Fault) -> proto::ReplicaFault {
     let kind = match fault.kind {
         ReplicaFault::Unreachable => Kind::Unreachable,
         ReplicaFault::Stalled => Kind::Stalled,
-        ReplicaFault::Slow { latency, fastest } => {
+        ReplicaFault::Slow {
+            latency,
+            fastest,
+            persistent,
+        } => {
+            message.persistent = persistent;
             let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
             (message.latency_ms, message.fastest_ms) = (millis(latency), millis(fastest));
             Kind::Slow

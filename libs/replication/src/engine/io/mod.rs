@@ -374,6 +374,7 @@ impl<P: Payload> Engine<P> {
         // compared on reconnect.
         let disconnected = |peer: &Peer<P>| peer.bit & self.required != 0 && !peer.is_open();
         let incomplete = state.acked & self.required != self.required
+            || state.awaited & !state.acked & !state.deferred & self.on_trial != 0
             || (self.peers.values().any(disconnected) && !mutation!(DisconnectedAckAccepted));
         let incomplete = incomplete && !(mutation!(AckAfterFirst) && state.acked & self.required != 0);
         let incomplete = incomplete

@@ -27,7 +27,7 @@ pub(in crate::engine) struct ReadBatch {
 impl<P: Payload> Engine<P> {
     //= docs/dev/replication.md#R13
     /// Sends a read to an in-sync replica: the local one if possible, otherwise the one with the fewest
-    /// pending requests.
+    /// pending requests. A slow replica (G6) comes last.
     pub(in crate::engine) fn issue_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.get_mut(&io) else {
             return;
@@ -156,7 +156,13 @@ impl<P: Payload> Engine<P> {
     /// Returns the connected in-sync replica to read from. `failed` is the mask of those that failed the read.
     pub(super) fn read_source(&self, failed: u16) -> Option<ReplicaId> {
         self.read_sources(failed)
-            .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
+            .min_by_key(|(replica, peer)| {
+                (
+                    peer.speed.is_slow(),
+                    Some(*replica) != self.local,
+                    peer.sent.len(),
+                )
+            })
             .map(|(replica, _)| replica)
     }
 

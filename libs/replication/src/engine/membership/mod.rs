@@ -2,6 +2,7 @@
 
 pub(super) mod replica_removal;
 pub(super) mod rollback_detection;
+pub(super) mod slow_replica;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -57,6 +58,7 @@ impl<P: Payload> Engine<P> {
     /// (R3).
     //= docs/dev/replication.md#R3
     pub(super) fn update_required(&mut self) {
+        self.on_trial = self.trial_mask();
         let joining = self.joining();
         let offline = |peer: &Peer<P>| mutation!(AckBeforeRemoval) && peer.down_since().is_some();
         let joins = |replica: ReplicaId| Some(replica) == joining && !mutation!(NoJointAck);
@@ -205,7 +207,8 @@ impl<P: Payload> Engine<P> {
             .collect();
         if to_remove.is_empty() {
             self.removal_deferred_since = None;
-            return self.remove_marked_replicas(now, out);
+            self.remove_marked_replicas(now, out);
+            return self.remove_slow_replica(now, out);
         }
         let members = self.in_sync_peers().count();
         //= docs/dev/replication.md#R9
@@ -441,6 +444,7 @@ impl<P: Payload> Engine<P> {
             self.drop_peers(now, out);
             return self.sync_peers(now);
         }
+        self.begin_period(now);
         let after: BTreeSet<ReplicaId> = self.row.in_sync().collect();
         self.awaiting_view |= before.difference(&after).next().is_some() && !mutation!(NoStoredView);
         // Send the view first, because all later messages carry the new view.
@@ -457,6 +461,7 @@ impl<P: Payload> Engine<P> {
         }
         for replica in before.difference(&after) {
             self.on_removed(now, *replica, out);
+            self.exclude_if_slow(now, *replica);
         }
         self.drop_peers(now, out);
         self.sync_peers(now);

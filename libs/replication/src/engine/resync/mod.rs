@@ -118,6 +118,10 @@ impl Resync {
 }
 
 impl<P> Peer<P> {
+    fn next_resync(&self) -> Time {
+        self.resync_at.max(self.speed.resync_at())
+    }
+
     /// Delays the next resync after a failure. The delay grows with each failure, unless the replica had been
     /// stable.
     pub(super) fn back_off_resync(&mut self, now: Time) {
@@ -144,17 +148,18 @@ impl<P: Payload> Engine<P> {
             .iter()
             .filter(|(replica, peer)| self.is_delayed(now, **replica, peer));
         delayed
-            .map(|(replica, peer)| (*replica, peer.resync_at.since(now)))
+            .map(|(replica, peer)| (*replica, peer.next_resync().since(now)))
             .collect()
     }
 
     pub(super) fn is_delayed(&self, now: Time, replica: ReplicaId, peer: &Peer<P>) -> bool {
-        !self.is_in_sync(replica) && peer.is_open() && peer.resync_at > now && self.can_resync(peer)
+        !self.is_in_sync(replica) && peer.is_open() && peer.next_resync() > now && self.can_resync(peer)
     }
 
     /// The backoff keeps its length, in case the replica still flaps.
     pub(super) fn end_resync_delays(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
+            peer.end_exclusion(now);
             peer.resync_at = peer.resync_at.min(now);
         }
         self.needs_advance = true;
@@ -190,7 +195,7 @@ impl<P: Payload> Engine<P> {
                 let due = |replica: ReplicaId, peer: &Peer<P>| {
                     !self.is_in_sync(replica)
                         && peer.is_open()
-                        && peer.resync_at <= now
+                        && peer.next_resync() <= now
                         && self.can_resync(peer)
                 };
                 let next = self
@@ -382,7 +387,12 @@ impl<P: Payload> Engine<P> {
     /// replicas is durable on it too.
     //= docs/dev/replication.md#R3
     pub(super) fn begin_joint(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
-        if self.proposal.is_some() {
+        if self.proposal.is_some()
+            || self
+                .peers
+                .get(&target)
+                .is_some_and(|peer| peer.speed.is_excluded())
+        {
             return;
         }
         let before = OpId(self.next_op);
@@ -430,6 +440,9 @@ impl<P: Payload> Engine<P> {
         }
         peer.back_off_resync(now);
         peer.resync_failed = true;
+        if peer.speed.is_excluded() {
+            peer.speed.exclude(now);
+        }
         let fault = peer.fault;
         if let Some(fault) = fault
             .or(Some(crate::volume_row::EjectReason::Unreachable))

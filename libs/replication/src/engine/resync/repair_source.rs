@@ -93,7 +93,7 @@ impl<P: Payload> Engine<P> {
         self.in_sync_peers()
             .filter(|(_, peer)| is_valid_source(peer))
             .filter(|(replica, peer)| peer.is_open() && failed & peer.bit == 0 && Some(*replica) != exclude)
-            .min_by_key(|(_, peer)| peer.sent.len())
+            .min_by_key(|(_, peer)| (peer.speed.is_slow(), peer.sent.len()))
             .map(|(replica, _)| replica)
     }
 }
