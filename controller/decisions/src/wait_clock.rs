@@ -50,7 +50,7 @@ pub struct Pending {
 pub struct Overdue {
     /// The overdue operations of each volume, and how long each has waited.
     pub volumes: BTreeMap<VolumeId, BTreeMap<Operation, Duration>>,
-    /// Online nodes whose data port an overdue operation cannot reach.
+    /// Online nodes whose data port an overdue operation cannot reach. The leader adds those with slow replicas.
     pub unreachable: BTreeSet<String>,
 }
 

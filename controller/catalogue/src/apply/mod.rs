@@ -295,6 +295,7 @@ impl Apply<'_> {
                 &args.description,
                 &args.found,
             )),
+            Action::ReplicaSlow(args) => Box::pin(self.replica_slow(args)),
             Action::PoolRepaired(args) => {
                 Box::pin(self.pool_repaired(&args.node, &args.pool, &args.description, &args.found))
             }

@@ -264,6 +264,19 @@ impl Apply<'_> {
         self.warn_once("replica-mended", &object, &message).await
     }
 
+    pub(super) async fn replica_slow(&mut self, slow: &crate::command::ReplicaSlow) -> ApplyResult {
+        let volume = self.require_volume(slow.volume).await?;
+        let Some(member) = volume.row.replicas.get(&slow.replica) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let message = format!(
+            "The replica of volume {} on node {} is slow: writes take {} ms, and {} ms on the fastest replica.",
+            volume.name, member.node, slow.latency_ms, slow.fastest_ms
+        );
+        self.warn_once("replica-slow", &Object::new(Kind::Volume, &volume.name), &message)
+            .await
+    }
+
     /// Records a warning unless an identical event exists. For reports that a node repeats to every new
     /// leader.
     pub(super) async fn warn_once(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult {

@@ -64,8 +64,8 @@ pub use pool::{
 };
 pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewTimeline};
 pub use replica::{
-    AcceptRollback, ChangeView, EndScrub, PlaceReplica, RemoveReplica, ReplicaRepaired, ReplicasObserved,
-    StartScrub,
+    AcceptRollback, ChangeView, EndScrub, PlaceReplica, RemoveReplica, ReplicaRepaired, ReplicaSlow,
+    ReplicasObserved, StartScrub,
 };
 pub use schedule::{
     CreateSchedule, DeleteSchedule, PruneSnapshots, Retention, RunBatch, ScheduleRun, StartScheduleRun,
@@ -275,6 +275,8 @@ pub enum Action {
     /// once.
     #[serde(rename = "pool-mended")]
     PoolRepaired(PoolRepaired),
+    /// Reports that an engine finds a replica persistently slow. Only records an event.
+    ReplicaSlow(ReplicaSlow),
     /// Changes a volume's view at the request of its engine's node; see [`ChangeView::change`].
     ChangeView(ChangeView),
     /// Attaches a volume on a node, which authorizes the node to run its engine.

@@ -36,6 +36,19 @@ pub struct ReplicaRepaired {
     pub found: String,
 }
 
+/// The arguments of [`Action::ReplicaSlow`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaSlow {
+    /// Volume ID.
+    pub volume: VolumeId,
+    /// Replica number.
+    pub replica: ReplicaId,
+    /// The replica's average write latency.
+    pub latency_ms: u32,
+    /// The average write latency of the fastest replica.
+    pub fastest_ms: u32,
+}
+
 /// The arguments of [`Action::ChangeView`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangeView {

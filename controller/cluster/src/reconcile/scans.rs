@@ -1,17 +1,21 @@
-//! The periodic scan of all volumes for overdue operations, damage and misplaced snapshot replicas. It loads
-//! only the volumes that the volume index selects.
+//! The periodic scan of all volumes for overdue operations, damage, slow replicas and misplaced snapshot replicas. It
+//! loads only the volumes that the volume index selects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use stor_catalogue::command::DropSnapshotReplica;
+use stor_catalogue::feature_version::SLOW_REPLICAS;
+use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::{Action, load};
+use stor_decisions::placement::slow_replicas::SlowReplicas;
+use stor_decisions::policy::Policy;
 use stor_decisions::status;
 use stor_decisions::wait_clock::WaitClock;
 
-use super::{MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger, checksums, snapshots};
+use super::{MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger, checksums, rebalance, snapshots};
 use crate::cluster::{Cluster, ClusterError, ReadView, ids};
 
 /// The task that scans the volumes.
@@ -19,6 +23,7 @@ use crate::cluster::{Cluster, ClusterError, ReadView, ids};
 pub(super) struct VolumeScan {
     clock: WaitClock,
     recorder: checksums::Recorder,
+    slow: SlowReplicas,
 }
 
 impl Task for VolumeScan {
@@ -31,7 +36,7 @@ impl Task for VolumeScan {
     }
 
     fn pass<'a>(&'a mut self, cluster: &'a Arc<Cluster>) -> Pass<'a> {
-        Box::pin(scan(cluster, &mut self.clock, &mut self.recorder))
+        Box::pin(scan(cluster, &mut self.clock, &mut self.recorder, &mut self.slow))
     }
 }
 
@@ -40,6 +45,7 @@ async fn scan(
     cluster: &Cluster,
     clock: &mut WaitClock,
     recorder: &mut checksums::Recorder,
+    slow: &mut SlowReplicas,
 ) -> Result<Vec<Action>, ClusterError> {
     let (now, view) = (Instant::now(), cluster.local_read_view().await?);
     let selected = cluster.with_volume_index(view, |index, observed| {
@@ -47,16 +53,37 @@ async fn scan(
     });
     let (mut view, (deviating, unsteady)) = selected.await?;
     let rows = load::volumes(view.rows(), &deviating).await?;
-    cluster
-        .observed
-        .set_overdue(status::scan_waits(clock, &rows, &view.observations, now));
+    let events = slow.observe(&rows, &view.observations, now);
+    let mut overdue = status::scan_waits(clock, &rows, &view.observations, now);
+    overdue.unreachable.extend(slow.nodes());
+    cluster.observed.set_overdue(overdue);
     let observed = view.observations.clone();
     let mut actions = recorder
         .decide(view.rows(), &rows, &observed, cluster.policy.scrub_rate)
         .await?;
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(snapshot_replicas(&mut view, &unsteady).await?);
+    if !events.is_empty() && load::feature_version(view.rows()).await? >= SLOW_REPLICAS {
+        actions.extend(events);
+    }
+    actions.extend(replace_slow(&mut view, slow, &rows, cluster.policy, now).await?);
     Ok(actions)
+}
+
+/// Returns the command that starts the next replacement of a slow replica.
+async fn replace_slow(
+    view: &mut ReadView,
+    slow: &mut SlowReplicas,
+    volumes: &[Volume],
+    policy: Policy,
+    now: Instant,
+) -> Result<Option<Action>, ClusterError> {
+    let due = slow.due(volumes, policy, now);
+    if due.is_empty() {
+        return Ok(None);
+    }
+    let (classes, nodes) = rebalance::classes_and_nodes(view).await?;
+    Ok(slow.replace(&due, &classes, nodes, policy, now))
 }
 
 /// Returns the commands that rebuild missing snapshot replicas of these volumes and delete surplus ones.

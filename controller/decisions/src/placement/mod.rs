@@ -15,6 +15,7 @@ mod ranking;
 pub mod rebalance;
 mod replica_count;
 mod shared_filesystem;
+pub mod slow_replicas;
 
 #[cfg(test)]
 mod tests;
@@ -83,8 +84,8 @@ pub struct Node {
     pub diskless: bool,
     /// Whether the node's satellite is connected.
     pub online: bool,
-    /// An engine has been unable to reach its data port. Other nodes are preferred; it is not excluded, because the
-    /// fault may be on the engine's side.
+    /// An engine has been unable to reach its data port, or has found it persistently slow. Other nodes are preferred;
+    /// it is not excluded, because the fault may be on the engine's side.
     pub unreachable: bool,
     /// If set, the reason why the node is excluded from placement, regardless of its pools.
     pub excluded: Option<String>,

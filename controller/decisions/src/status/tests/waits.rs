@@ -262,3 +262,28 @@ fn state_directories_are_reported_before_they_fill_up() {
         [("STATE_DIR_ERROR", Severity::Error)]
     );
 }
+
+#[test]
+fn excluded_replica_is_reported_as_slow_and_not_as_flapping() {
+    let (mut row, mut cluster) = (volume(), Cluster::new());
+    row.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::Stale {
+        since: None,
+        reason: EjectReason::TimedOut,
+    };
+    cluster.k1.engines[0].faults = vec![ReplicaFault {
+        persistent: true,
+        ..fault(1, FaultKind::Slow)
+    }];
+    cluster.k1.engines[0].resync_delays = vec![stor_proto::satellite::ResyncDelay {
+        replica: 1,
+        seconds: 30,
+    }];
+    assert_eq!(status::replicas(&row, &cluster.observations())[1].reason, "slow");
+    let checks = overdue_status(&row, &cluster).checks;
+    let slow = checks.iter().find(|check| check.code == "REPLICA_SLOW").unwrap();
+    assert!(slow.remedy.contains("storctl replica resync db1"), "{slow:?}");
+    assert!(
+        checks.iter().all(|check| check.code != "RESYNC_DELAYED"),
+        "{checks:?}"
+    );
+}

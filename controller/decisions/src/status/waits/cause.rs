@@ -8,6 +8,7 @@ use stor_replication::ids::ReplicaId;
 use super::{engine, engine_on, is_rolled_back};
 use crate::observed::Observations;
 use crate::placement::failed_pools::has_failed;
+use crate::placement::slow_replicas;
 use crate::status::volume::{failure, user_attachments};
 use crate::wait_clock::Operation;
 
@@ -88,7 +89,7 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observat
         Operation::Resize => replicas()
             .filter_map(|id| of_growth(row, id, observed).or_else(|| of_node(row, id, observed)))
             .collect(),
-        Operation::Resync(id) => {
+        Operation::Resync(id) if slow_replicas::report(row, *id, observed).is_none() => {
             let direct: Vec<_> = of(*id)
                 .or_else(serving)
                 .into_iter()
@@ -101,7 +102,7 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observat
             }
         }
         Operation::Remove(_) => serving().into_iter().chain(in_sync_causes()).collect(),
-        Operation::Replica(id) => of(*id).into_iter().collect(),
+        Operation::Resync(id) | Operation::Replica(id) => of(*id).into_iter().collect(),
     };
     if causes.is_empty() {
         return vec![Cause::Other(other_reason(row, operation, observed))];
@@ -349,6 +350,11 @@ impl Cause {
             Self::Stalled { from, node, .. } => format!(
                 "check the disk of {node}, and that the network between {from} and {node} passes full-size \
                  packets (MTU); or move the replica: {}",
+                move_command(node)
+            ),
+            Self::Slow { node, .. } if matches!(operation, Operation::Resync(_)) => format!(
+                "check the disk and the network of {node}; the replica returns when it is fast or needed, or \
+                 with storctl replica resync {name}; or move it: {}",
                 move_command(node)
             ),
             Self::Slow { node, .. } => format!(
