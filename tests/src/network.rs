@@ -246,6 +246,15 @@ impl Network {
         self.apply(&all)
     }
 
+    /// Limits the traffic to a machine to `kbits` kbit/s, or lifts the limit.
+    pub fn throttle(&self, machine: &str, kbits: Option<u32>) -> anyhow::Result<()> {
+        let change = match kbits {
+            Some(kbits) => format!("replace dev p-{machine} root tbf rate {kbits}kbit burst 4k latency 2s"),
+            None => format!("delete dev p-{machine} root"),
+        };
+        ip(&format!("netns exec {} tc qdisc {change}", self.name("switch")))
+    }
+
     /// Replaces the whole filter in one transaction, so that it is never partially applied.
     fn apply(&self, all: &[(u32, Vec<Cut>)]) -> anyhow::Result<()> {
         let mut text = String::from(

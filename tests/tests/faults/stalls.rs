@@ -11,7 +11,10 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, skip, wait};
 
-fn on_machines(name: &str, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(super) fn on_machines(
+    name: &str,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     if let Some(missing) = Network::missing() {
         skip::skipped(name, &missing);
         return Ok(());
