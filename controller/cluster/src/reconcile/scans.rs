@@ -87,7 +87,10 @@ async fn replace_slow(
 }
 
 /// Returns the commands that rebuild missing snapshot replicas of these volumes and delete surplus ones.
-async fn snapshot_replicas(view: &mut ReadView, volumes: &[String]) -> Result<Vec<Action>, ClusterError> {
+pub(super) async fn snapshot_replicas(
+    view: &mut ReadView,
+    volumes: &[String],
+) -> Result<Vec<Action>, ClusterError> {
     let uneven = snapshot::snapshots(view.rows(), SnapshotFilter::Misplaced(volumes)).await?;
     let affected: BTreeSet<_> = uneven.iter().map(|one| one.volume).collect();
     let volumes = load::volumes(view.rows(), &ids(affected)).await?;

@@ -29,6 +29,25 @@ pub(super) struct SnapshotGroups {
     since: BTreeMap<Uuid, Instant>,
 }
 
+/// The snapshot replicas that were being rebuilt in the previous pass.
+#[derive(Debug, Default)]
+pub(super) struct Rebuilds(BTreeSet<(VolumeId, SnapshotId, ReplicaId)>);
+
+impl Rebuilds {
+    /// Returns the volumes for which a rebuild has ended since the previous call.
+    pub(super) fn ended(&mut self, pending: &[Snapshot]) -> BTreeSet<VolumeId> {
+        let before = std::mem::take(&mut self.0);
+        for snapshot in pending.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
+            for (replica, copy) in &snapshot.replicas {
+                if copy.phase == SnapshotReplicaPhase::Creating {
+                    self.0.insert((snapshot.volume, snapshot.id, *replica));
+                }
+            }
+        }
+        before.difference(&self.0).map(|key| key.0).collect()
+    }
+}
+
 /// The volumes with a snapshot that has not been taken yet.
 pub(super) fn pending_volumes(pending: &[Snapshot]) -> BTreeSet<VolumeId> {
     let creating = |snapshot: &&Snapshot| snapshot.phase == SnapshotPhase::Creating;

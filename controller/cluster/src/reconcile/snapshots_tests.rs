@@ -375,3 +375,16 @@ fn group_is_frozen_together_and_confirmed_only_by_a_thaw() {
     let refusal = advance(Requested, [Starting; 2], Features::default()).unwrap_err();
     assert!(refusal.contains("too old"), "{refusal}");
 }
+
+#[test]
+fn end_of_a_rebuild_is_noticed_once() {
+    let mut rebuilds = Rebuilds::default();
+    let pending = [
+        snapshot(1, SnapshotPhase::Ready),
+        snapshot(2, SnapshotPhase::Ready),
+        snapshot(3, SnapshotPhase::Creating),
+    ];
+    assert!(rebuilds.ended(&pending).is_empty());
+    assert_eq!(rebuilds.ended(&pending[..1]), BTreeSet::from([VolumeId(id(2))]));
+    assert!(rebuilds.ended(&pending[..1]).is_empty());
+}

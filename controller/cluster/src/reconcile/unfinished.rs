@@ -20,17 +20,18 @@ use stor_decisions::placement::evacuation;
 use stor_decisions::policy::Timeouts;
 
 use super::offline_resync::OfflineResync;
-use super::snapshots::SnapshotGroups;
+use super::snapshots::{Rebuilds, SnapshotGroups};
 use super::{
     MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger, checksums, drain_and_rebuild, failures, multi_attach,
-    node_reports, pending_changes, plan_evacuation, recovery, restores, snapshots, waits,
+    node_reports, pending_changes, plan_evacuation, recovery, restores, scans, snapshots, waits,
 };
-use crate::cluster::{Cluster, ClusterError, ReadView};
+use crate::cluster::{Cluster, ClusterError, ReadView, ids};
 
 /// The task that advances unfinished operations.
 pub(super) struct Operations {
     resync: OfflineResync,
     groups: SnapshotGroups,
+    rebuilds: Rebuilds,
 }
 
 impl Operations {
@@ -38,6 +39,7 @@ impl Operations {
         Self {
             resync: OfflineResync::new(timeouts),
             groups: SnapshotGroups::default(),
+            rebuilds: Rebuilds::default(),
         }
     }
 }
@@ -57,6 +59,7 @@ impl Task for Operations {
             cluster.grace_period_over(),
             &mut self.resync,
             &mut self.groups,
+            &mut self.rebuilds,
         ))
     }
 }
@@ -67,6 +70,7 @@ async fn actions(
     settled: bool,
     resync: &mut OfflineResync,
     groups: &mut SnapshotGroups,
+    rebuilds: &mut Rebuilds,
 ) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
     let moving = load::pending_replicas(view.rows()).await?;
@@ -123,6 +127,12 @@ async fn actions(
         .map(|evacuated| evacuated.node.clone());
     resync.lost_nodes = lost.collect();
     actions.extend(groups.decide(&pending_snapshots, &snapshotted, &observed, Instant::now()));
+    // The volume scan would start a volume's next rebuild only after 1 to 10 s.
+    let rebuilt = ids(rebuilds.ended(&pending_snapshots));
+    if !rebuilt.is_empty() {
+        let next = scans::snapshot_replicas(&mut view, &rebuilt).await?.into_iter();
+        actions.extend(next.filter(|action| matches!(action, Action::RebuildSnapshotReplica(_))));
+    }
     let missing = snapshot::SnapshotFilter::Listed(&observed.missing_snapshot_replicas());
     let mut missing = snapshot::snapshots(view.rows(), missing).await?;
     missing.extend(

@@ -144,22 +144,23 @@ impl Storage {
         Ok(true)
     }
 
-    /// Whether a replica is being opened or closed, so that the server's report will change soon.
+    /// Whether a replica is being opened or closed or a snapshot is being rebuilt, so that the status may change soon.
     pub fn is_pending(&self) -> bool {
         let is_opening = |key: &Key| {
             self.reports
                 .get(key)
                 .is_none_or(|report| report.state == ReplicaState::Opening)
         };
-        self.activity.volumes().any(|volume| {
-            self.specs
-                .range(replica_keys(volume))
-                .any(|(key, _)| is_opening(key))
-                || self
-                    .reports
+        self.rebuilds.any_running()
+            || self.activity.volumes().any(|volume| {
+                self.specs
                     .range(replica_keys(volume))
-                    .any(|(key, _)| !self.specs.contains_key(key))
-        })
+                    .any(|(key, _)| is_opening(key))
+                    || self
+                        .reports
+                        .range(replica_keys(volume))
+                        .any(|(key, _)| !self.specs.contains_key(key))
+            })
     }
 
     /// Closes every replica.
