@@ -1,11 +1,10 @@
 //! Volume encryption: AES-256-XTS with a random data key, which is wrapped with a passphrase.
 //!
-//! `docs/reference/encryption-format.md` specifies the format. Every primitive and mode comes from a library.
+//! `docs/reference/encryption-format.md` specifies the format. Every primitive comes from a library.
 //! No error and no `Debug` output contains a key.
 //!
 //! The public items are not generic, so the cipher is compiled with this crate's optimization level.
 
-mod backend;
 mod cipher;
 mod data_key;
 mod hex;

@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
+use aes::Aes256;
+use aes::cipher::KeyInit as _;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
+use xts_mode::{Xts128, get_tweak_default};
 
 use crate::{Cipher, DataKey, Error, Passphrase, WrappedKey, hex};
 
@@ -132,6 +135,29 @@ proptest! {
             text.replace_range(at..=at, &replacement);
             prop_assert!(DataKey::unwrap(&text, &passphrase).is_err());
         }
+    }
+
+    /// Release 0.2.0 encrypts with `xts-mode`.
+    #[test]
+    fn cipher_matches_xts_mode_around_unwritten_sectors(
+        size in prop::sample::select(&[512_u32, 4096][..]),
+        first in 0..1_u64 << 50,
+        written in vec(prop::bool::weighted(0.8), 0..20),
+    ) {
+        let aes = |at: usize| Aes256::new_from_slice(&key().0[at..at + 32]).unwrap();
+        let cipher = Cipher::new(&key(), size);
+        let (offset, length) = (first * u64::from(size), size as usize);
+        let mut plain: Vec<u8> = (0..251).cycle().take(written.len() * length).collect();
+        let (mut data, mut expected) = (plain.clone(), plain.clone());
+        Xts128::new(aes(0), aes(32)).encrypt_area(&mut expected, length, first.into(), get_tweak_default);
+        cipher.encrypt(offset, &mut data);
+        prop_assert!(data == expected);
+        for sector in (0..written.len()).filter(|sector| !written[*sector]) {
+            data[sector * length..][..length].fill(0);
+            plain[sector * length..][..length].fill(0);
+        }
+        cipher.decrypt(offset, &mut data);
+        prop_assert!(data == plain);
     }
 
     #[test]
