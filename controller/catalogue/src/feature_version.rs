@@ -72,6 +72,9 @@ pub const DATA_GUARDS: u32 = 12;
 /// A volume can have checksums, and damage is recorded. A volume inherits the mismatches of its source snapshot.
 pub const CHECKSUMS: u32 = 13;
 
+/// A slow replica is recorded as an event.
+pub const SLOW_REPLICAS: u32 = 14;
+
 /// A file system can be frozen for a snapshot.
 pub const FREEZE: u32 = 14;
 
@@ -132,6 +135,7 @@ impl Action {
             | Self::RollBackEngines(_)
             | Self::AbortEngineUpgrade(_)
             | Self::AdvanceEngineRollout(_) => ENGINE_ROLLOUTS,
+            Self::ReplicaSlow(_) => SLOW_REPLICAS,
             Self::ExpireNode(_) => NODE_EXPIRY,
             Self::SetAnnotation(_) | Self::DeleteAnnotation(_) => ANNOTATIONS,
             Self::CreateFullBackup(_) => BACKUP_CHECKS,

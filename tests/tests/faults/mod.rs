@@ -40,6 +40,7 @@ mod rollback;
 mod scrub;
 mod sectors;
 mod sharing;
+mod slow_replica;
 mod stalls;
 mod stopping;
 mod takeover;

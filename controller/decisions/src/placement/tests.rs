@@ -24,7 +24,7 @@ fn pool(name: &str) -> Pool {
     }
 }
 
-fn node(name: &str, properties: &[(&str, &str)]) -> Node {
+pub(super) fn node(name: &str, properties: &[(&str, &str)]) -> Node {
     Node {
         name: name.into(),
         diskless: false,

@@ -12,8 +12,8 @@ use stor_replication::volume_row::SyncState;
 
 use crate::observed::{LOST_AFTER, Observations};
 use crate::offline_use::{self, OfflineUse};
-use crate::placement::failed_pools;
 use crate::placement::rebalance::locality;
+use crate::placement::{failed_pools, slow_replicas};
 use crate::{drbd_device, recovery};
 
 /// Like [`volume`], with the volume's format and the use of its devices.
@@ -196,12 +196,13 @@ fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
     } else if location.phase == row::ReplicaPhase::Creating {
         (ReplicaState::Creating, String::new())
     } else {
+        let slow = slow_replicas::report(row, id, observed).map(|_| "slow".to_owned());
         match member.state {
-            SyncState::InSync => (ReplicaState::InSync, String::new()),
-            SyncState::Stale { reason, .. } if progress.is_some() => {
-                (ReplicaState::Syncing, reason.to_string())
-            }
-            SyncState::Stale { reason, .. } => (ReplicaState::Stale, reason.to_string()),
+            SyncState::InSync => (ReplicaState::InSync, slow.unwrap_or_default()),
+            SyncState::Stale { reason, .. } => (
+                progress.map_or(ReplicaState::Stale, |_| ReplicaState::Syncing),
+                slow.unwrap_or_else(|| reason.to_string()),
+            ),
         }
     };
     let syncing = progress.filter(|_| state == ReplicaState::Syncing);
