@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 from . import process
 from .api import Api, ApiError, Object
-from .fio import Target
+from .fio import Options, Target
 from .options import Build
 
 CLIENT = "k1"
@@ -17,6 +17,7 @@ CONTROLLERS = ("c1", "c2", "c3")
 STORAGE_NODES = ("s1", "s2", "s3")
 POOL = "sp01"
 PLAIN_DATA = {"STOR_PLAIN_DATA": "true"}
+NO_POLLING = {"STOR_MAX_POLL_MICROSECONDS": "0"}
 START_TIMEOUT = 180
 
 
@@ -96,9 +97,6 @@ class Cluster:
             options += ["--encrypt", "--key-file", key]
         self.ctl("volume", "create", name, str(size), "--replicas", str(replicas), *options)
 
-    def can_create_with(self, option: str) -> bool:
-        return option in self.ctl("volume", "create", "--help")
-
     def attach(self, name: str, node: str = CLIENT, label: str = "") -> Target:
         """Attaches a volume as an NBD export. Its servers are its engine and all daemons."""
         self.ctl("volume", "attach", name, "--node", node, "--transport", "socket")
@@ -108,6 +106,21 @@ class Cluster:
             {"ioengine": "nbd", "uri": volume["attachments"][0]["nbd_uri"]},
             [*self.daemons().values(), self.engines()[volume["id"]]],
         )
+
+    @contextmanager
+    def device(self, name: str, label: str) -> Iterator[Target]:
+        """Attaches a volume as a kernel device, with the first transport that works."""
+        self.ctl("volume", "attach", name, "--node", CLIENT)
+        try:
+            volume = self.volume(name)
+            attachment = volume["attachments"][0]
+            if not Path(attachment.get("device", "")).is_block_device():
+                raise process.Failure("this machine has no ublk, nbd or fuse device; select other --jobs")
+            process.note(f"{label}: volume {name} uses {attachment['transport']}")
+            options: Options = {"ioengine": "libaio", "direct": 1, "filename": attachment["device"]}
+            yield Target(label, options, [*self.daemons().values(), self.engines()[volume["id"]]])
+        finally:
+            self.ctl("volume", "detach", name)
 
     def is_ready(self) -> bool:
         try:

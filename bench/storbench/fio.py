@@ -2,10 +2,10 @@
 
 import json
 import os
+import selectors
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +16,8 @@ from .process import Failure, Timeout, cpu_seconds, require
 Options = Mapping[str, str | int | Path]
 # Time allowed for fio beyond a job's run time, and for a job without one.
 TIMEOUT = 900
+# The default clock needs a calibration, which adds 0.1 s to each run.
+DEFAULTS: Options = {"thread": 1, "randrepeat": 0, "norandommap": 1, "clocksource": "clock_gettime"}
 
 
 @dataclass(frozen=True)
@@ -26,19 +28,25 @@ class Target:
     options: Options
     servers: list[int] = field(default_factory=list)
     env: Mapping[str, str] = field(default_factory=dict)
+    # The file that the server writes through the page cache.
+    cached_file: Path | None = None
 
 
 @dataclass(frozen=True)
 class Result:
-    """One run of fio. `fio_us` and `server_us` are CPU time per request."""
+    """One run. `client_us` and `server_us` are CPU time per request, the first of fio's job thread."""
 
+    requests: int
     iops: float
-    mib_per_s: float
-    mean_us: float
     p99_us: float
     max_us: float
-    fio_us: float
     server_us: float
+    client_us: float = 0
+    mib_per_s: float = 0
+
+    @property
+    def cpu_us(self) -> float:
+        return self.client_us + self.server_us
 
 
 class Load:
@@ -46,11 +54,11 @@ class Load:
 
     def __init__(self, target: Target, options: Options, scratch: Path) -> None:
         require("fio", "fio")
-        settings = {"thread": 1, "randrepeat": 0, "norandommap": 1, **target.options, **options}
+        settings = {**DEFAULTS, **target.options, **options}
         job = scratch / "job.fio"
         job.write_text("[job]\n" + "".join(f"{key}={value}\n" for key, value in settings.items()))
         self.target, self.scratch = target, scratch
-        self.timeout = TIMEOUT + int(str(options.get("runtime", 0)))
+        self.timeout = TIMEOUT + int(str(options.get("runtime", 0)).removesuffix("ms")) // 1000
         self.cpu_before = cpu_seconds(target.servers)
         with (scratch / "log").open("wb") as log:
             self.child = subprocess.Popen(
@@ -68,13 +76,15 @@ class Load:
         return self.finish(interrupted=True)
 
     def finish(self, interrupted: bool = False) -> Result:
-        deadline = time.monotonic() + self.timeout
-        while not (ended := os.wait4(self.child.pid, os.WNOHANG))[0]:
-            if time.monotonic() > deadline:
+        # Popen.wait would poll, and so take CPU time from the job.
+        with (
+            os.fdopen(os.pidfd_open(self.child.pid), "rb") as exited,
+            selectors.DefaultSelector() as selector,
+        ):
+            selector.register(exited, selectors.EVENT_READ)
+            if not selector.select(self.timeout):
                 raise Timeout(f"fio on {self.target.name} has not finished after {self.timeout} s")
-            time.sleep(0.02)
-        _, status, usage = ended
-        self.child.returncode = os.waitstatus_to_exitcode(status)
+        status = self.child.wait()
         servers = cpu_seconds(self.target.servers) - self.cpu_before
         output = self.scratch / "result.json"
         text = output.read_text() if output.exists() else ""
@@ -87,12 +97,12 @@ class Load:
         if not side["total_ios"]:
             raise Failure(f"fio completed no request on {self.target.name}")
         return Result(
+            requests=side["total_ios"],
             iops=side["iops"],
             mib_per_s=side["bw_bytes"] / 2**20,
-            mean_us=side["lat_ns"]["mean"] / 1e3,
             p99_us=side["clat_ns"]["percentile"]["99.000000"] / 1e3,
             max_us=side["lat_ns"]["max"] / 1e3,
-            fio_us=(usage.ru_utime + usage.ru_stime) / side["total_ios"] * 1e6,
+            client_us=(job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] * 1e3 / side["total_ios"],
             server_us=servers / side["total_ios"] * 1e6,
         )
 
@@ -113,10 +123,10 @@ def run(target: Target, options: Options) -> Result:
         return load.finish()
 
 
-def timed(pattern: str, block_kib: int, depth: int, size: int, seconds: int) -> Options:
+def timed(pattern: str, block_kib: int, depth: int, size: int, seconds: float) -> Options:
     """Returns the options of a job that runs for `seconds` in the first `size` bytes."""
     shape: Options = {"rw": pattern, "bs": f"{block_kib}k", "iodepth": depth, "size": size}
-    return {**shape, "time_based": 1, "runtime": seconds}
+    return {**shape, "time_based": 1, "runtime": f"{round(seconds * 1e3)}ms"}
 
 
 def fill(target: Target, size: int) -> Result:

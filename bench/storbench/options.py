@@ -10,7 +10,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -60,6 +60,12 @@ def count(text: str) -> int:
     if not text.isdecimal() or int(text) == 0:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive number")
     return int(text)
+
+
+def seconds(text: str) -> float:
+    if not re.fullmatch(r"\d*\.?\d+", text) or float(text) < 0.1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds of at least 0.1")
+    return float(text)
 
 
 def counts(text: str) -> list[int]:
@@ -154,7 +160,7 @@ def main(program: str, benchmarks: Mapping[str, Benchmark]) -> None:
             outcome = benchmarks[args.benchmark].run(args, builds, Path(work))
         if args.json:
             record = {"command": [program, *sys.argv[1:]], "cpus": os.cpu_count(), "figures": outcome.figures}
-            args.json.write_text(json.dumps(record, indent=1) + "\n")
+            args.json.write_text(json.dumps(record, indent=1, default=asdict) + "\n")
     except (Failure, OSError) as error:
         sys.exit(f"{program}: {error}")
     except KeyboardInterrupt:

@@ -111,7 +111,15 @@ def reset_peak_memory(pid: int) -> None:
 
 
 def resident_mib(pid: int, peak: bool = False) -> float:
-    field = "VmHWM:" if peak else "VmRSS:"
+    return status_mib(pid, "VmHWM:" if peak else "VmRSS:")
+
+
+def private_mib(pid: int) -> float:
+    """Returns the resident memory that no file backs."""
+    return status_mib(pid, "RssAnon:") + status_mib(pid, "RssShmem:")
+
+
+def status_mib(pid: int, field: str) -> float:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith(field):
             return int(line.split()[1]) / 1024

@@ -2,7 +2,7 @@
 
 As with Stor, clients are authenticated and a write completes when both replicas have it, so librbd's cache is
 off. Ceph does not encrypt its connections by default. The cluster has no manager, which I/O does not need.
-librbd runs inside fio, so its CPU time counts as fio's, while Stor's engine counts as a server.
+librbd runs inside fio, and its threads are not counted, while Stor's engine counts as a server.
 """
 
 import json

@@ -1,89 +1,84 @@
-"""Six fio jobs on Stor, on other builds of Stor, and on its peers.
+"""fio and pgbench on Stor, on other builds of Stor, and on its peers.
 
-Every target has a filled volume on the same disk; Stor and Ceph keep two replicas. Each pass runs a job on
-all targets before the next job, and every other pass reverses their order. The figures are medians.
-`server µs` is the CPU time of all server processes per request, which is the most stable figure on a noisy
-machine. Jobs: randwrite-1, randwrite-32, randread-1, randread-32 (4 KiB), write-16, read-16 (128 KiB).
+Every target has a filled volume on the same disk; Stor and Ceph keep two replicas. All targets stay up, and
+take turns in short runs of a job. A ratio is the median of the rounds' ratios.
+
+Jobs: randwrite-DEPTH and randread-DEPTH (4 KiB), write-DEPTH and read-DEPTH (128 KiB), through an NBD socket.
+With the prefix device-, they use a kernel device, as pgbench does. Those jobs need root and omit the peers.
 """
 
 import argparse
-from collections.abc import Sequence
+import os
+from collections import defaultdict
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from statistics import median
 
-from .. import cluster, fio, options, table
+from .. import cluster, fio, options, paired, table
 from ..options import Build, Outcome
-from ..process import Failure, note, require, resident_mib
-from ..table import number, ratio
-from . import limits, plot
+from ..process import Failure, note, private_mib, require, resident_mib
+from . import comparison, limits, plot, postgres, workloads
 from .peers import PEERS
 
-MODES = {
-    "tls": "TLS",
-    "plain": "plain",
-    "encrypted": "encrypted",
-    "unchecked": "no checksums",
-    "cold": "cold cache",
-}
-# The modes that need a cluster of their own. The smallest cache has the checksums of 1 GiB.
-SETTINGS = {"plain": cluster.PLAIN_DATA, "cold": {"STOR_CHECKSUM_CACHE": "1Mi"}}
-# The modes that are compared within one build, and the option that a build must have for them.
-OPTIONS = {"encrypted": "--encrypt", "unchecked": "--checksums", "cold": "--checksums"}
-BASES = {"encrypted": "tls", "tls": "unchecked", "cold": "unchecked"}
+JOBS = (
+    "randwrite-1,randwrite-32,randread-1,randread-32,write-16,read-16,"
+    "device-randwrite-1,device-randread-32,device-read-16,pgbench"
+)
 
 
 @dataclass(frozen=True)
-class Job:
-    pattern: str
-    block_kib: int
-    depth: int
+class Mode:
+    """A mode with settings has a cluster of its own. Other builds run only the modes with `all_builds`."""
 
-    @property
-    def name(self) -> str:
-        return f"{self.pattern}-{self.depth}"
-
-    @property
-    def title(self) -> str:
-        return f"{self.block_kib} KiB {self.pattern.replace('rand', 'random ')}, depth {self.depth}"
+    title: str
+    settings: Mapping[str, str] = field(default_factory=dict)
+    all_builds: bool = False
 
 
-Passes = dict[Job, dict[str, list[fio.Result]]]
-Medians = dict[Job, dict[str, fio.Result]]
+MODES = {
+    "plain": Mode("plain", cluster.PLAIN_DATA, all_builds=True),
+    "encrypted": Mode("encrypted"),
+    "tls": Mode("TLS", all_builds=True),
+    "unpolled": Mode("no polling", cluster.NO_POLLING),
+    "unchecked": Mode("no checksums"),
+    # The smallest cache has the checksums of 1 GiB.
+    "cold": Mode("cold cache", {"STOR_CHECKSUM_CACHE": "1Mi"}),
+}
+MODE_PAIRS = [
+    ("tls", "plain"),
+    ("tls", "unpolled"),
+    ("tls", "unchecked"),
+    ("encrypted", "tls"),
+    ("cold", "unchecked"),
+]
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
+    paired.add_options(parser)
     add, peers = parser.add_argument, options.some_of([*PEERS, "none"])
-    add("--seconds", type=options.count, default=10, help="of each job in each pass (default: 10)")
-    add("--passes", type=options.count, default=3, help="default: 3")
-    add("--size", type=options.size, default="1g", help="of each volume (default: 1g)")
-    add("--depths", type=options.counts, default="1,32", help="of the 4 KiB jobs (default: 1,32)")
-    add("--jobs", help="comma-separated (default: all)")
-    add(
-        "--modes",
-        type=options.some_of(MODES),
-        default="tls,plain,encrypted,unchecked",
-        help="default: %(default)s; also cold",
-    )
+    add("--size", type=options.size, default="256m", help="of each volume (default: 256m)")
+    add("--jobs", type=workloads.jobs, help=f"comma-separated (default: {JOBS.replace(',', ', ')})")
+    add("--modes", type=options.some_of(MODES), help=f"some of {','.join(MODES)} (default: tls)")
     add("--peers", "--peer", type=peers, help="raw,nbdkit,ceph or none (default: those installed)")
-    add("--plot", type=Path, metavar="FILE", help="draw the servers' CPU time as SVG")
+    add("--plot", type=Path, metavar="FILE", help="draw the rates as SVG")
     add("--check", action="store_true", help="fail above the limits for memory and CPU time")
 
 
-def selected_jobs(args: argparse.Namespace) -> list[Job]:
-    jobs = [Job(pattern, 4, depth) for pattern in ("randwrite", "randread") for depth in args.depths]
-    jobs += [Job("write", 128, 16), Job("read", 128, 16)]
-    names = [job.name for job in jobs]
-    try:
-        names = options.some_of(names)(args.jobs) if args.jobs else names
-    except argparse.ArgumentTypeError as error:
-        raise Failure(f"--jobs: {error}") from None
-    if args.check and not (set(limits.WRITE_US) <= set(names) and {"tls", "encrypted"} <= set(args.modes)):
-        raise Failure(
-            f"--check needs the jobs {' and '.join(limits.WRITE_US)}, and the modes tls and encrypted"
-        )
-    return [job for job in jobs if job.name in names]
+def selected_jobs(wanted: list[workloads.Job] | None) -> list[workloads.Job]:
+    found = []
+    for job in wanted or workloads.jobs(JOBS):
+        if job.access != "socket" and os.geteuid():
+            missing = "a kernel device needs root"
+        elif job.access == "database" and not postgres.programs():
+            missing = "PostgreSQL not found (apt-get install postgresql)"
+        else:
+            found.append(job)
+            continue
+        if wanted:
+            raise Failure(f"{job.name}: {missing}")
+        note(f"skipping {job.name}: {missing}")
+    return found
 
 
 def selected_peers(wanted: list[str] | None) -> list[str]:
@@ -101,135 +96,96 @@ def selected_peers(wanted: list[str] | None) -> list[str]:
 
 
 def label(build: Build, mode: str) -> str:
-    return f"{build.name}, {MODES[mode]}"
+    return f"{build.name}, {MODES[mode].title}"
+
+
+def attach(stack: ExitStack, stor: cluster.Cluster, mode: str, access: str, size: int) -> fio.Target:
+    volume, name = f"{mode}-{access}", label(stor.build, mode)
+    stor.create(volume, size, encrypted=mode == "encrypted", checksums=mode != "unchecked")
+    return (
+        stor.attach(volume, label=name)
+        if access == "socket"
+        else stack.enter_context(stor.device(volume, name))
+    )
+
+
+def memory(stor: cluster.Cluster) -> dict[str, float]:
+    """Omits the program from an engine's memory, because all engines of a machine share it."""
+    names = {volume["id"]: volume["name"] for volume in stor.api.get("/volumes")["items"]}
+    engines = {f"engine {names[volume]}": private_mib(pid) for volume, pid in stor.engines().items()}
+    return {name: resident_mib(pid) for name, pid in stor.daemons().items()} | engines
 
 
 def start_stor(
-    stack: ExitStack, build: Build, modes: Sequence[str], work: Path, size: int
-) -> tuple[list[fio.Target], cluster.Cluster | None]:
-    """Returns a target for each mode, and the cluster with TLS."""
+    stack: ExitStack, variants: list[tuple[Build, str]], sizes: Mapping[str, int], work: Path
+) -> tuple[dict[str, list[fio.Target]], cluster.Cluster]:
+    """Returns the targets for each kind of access, and the first build's cluster, with TLS if it has one."""
     clusters: dict[str, cluster.Cluster] = {}
-    targets = []
-    for mode in modes:
+    targets = defaultdict(list)
+    for build, mode in variants:
         note(f"starting {label(build, mode)}")
-        name = mode if mode in SETTINGS else "tls"
+        name = label(build, mode if MODES[mode].settings else "tls")
         if name not in clusters:
-            clusters[name] = stack.enter_context(cluster.start(build, work, SETTINGS.get(name)))
-        if mode in OPTIONS and not clusters[name].can_create_with(OPTIONS[mode]):
-            note(f"skipping {label(build, mode)}: this build has no {OPTIONS[mode]}")
-            continue
-        clusters[name].create(mode, size, encrypted=mode == "encrypted", checksums=mode != "unchecked")
-        targets.append(clusters[name].attach(mode, label=label(build, mode)))
-    return targets, clusters.get("tls")
+            clusters[name] = stack.enter_context(cluster.start(build, work, MODES[mode].settings))
+        for access, size in sizes.items():
+            targets[access].append(attach(stack, clusters[name], mode, access, size))
+    return targets, clusters.get(label(variants[0][0], "tls"), next(iter(clusters.values())))
 
 
-def resident(stor: cluster.Cluster | None) -> dict[str, float]:
-    if not stor:
-        return {}
-    names = {volume["id"]: volume["name"] for volume in stor.api.get("/volumes")["items"]}
-    pids = stor.daemons() | {f"engine-{names[volume]}": pid for volume, pid in stor.engines().items()}
-    return {name: resident_mib(pid) for name, pid in pids.items()}
-
-
-def measure(args: argparse.Namespace, jobs: list[Job], targets: list[fio.Target]) -> Passes:
-    for target in targets:
-        note(f"filling {target.name}")
-        fio.fill(target, args.size)
-    passes: Passes = {job: {target.name: [] for target in targets} for job in jobs}
-    for index in range(args.passes):
-        for job in jobs:
-            note(f"pass {index + 1} of {args.passes}: {job.title}")
-            settings = fio.timed(job.pattern, job.block_kib, job.depth, args.size, args.seconds)
-            for target in reversed(targets) if index % 2 else targets:
-                passes[job][target.name].append(fio.run(target, settings))
-                if "write" in job.pattern and target.options["ioengine"] == "nbd":
-                    # Otherwise the writeback of nbdkit's page cache would slow the next target.
-                    fio.fill(target, options.MIB)
-    return passes
-
-
-def median_result(results: list[fio.Result]) -> fio.Result:
-    return fio.Result(*map(median, zip(*map(astuple, results), strict=True)))
-
-
-def show_jobs(passes: Passes, medians: Medians) -> None:
-    for job, results in medians.items():
-        rows = []
-        for name, got in results.items():
-            cpu = [result.server_us or None for result in passes[job][name]]
-            spread = (
-                f"{number(min(filter(None, cpu)))} to {number(max(filter(None, cpu)))}" if any(cpu) else "-"
-            )
-            figures = (got.iops, got.mib_per_s, got.mean_us, got.p99_us, got.fio_us, got.server_us or None)
-            rows.append([name, *map(number, figures), spread])
-        header = ["target", "IOPS", "MiB/s", "mean µs", "p99 µs", "fio µs", "server µs", "range"]
-        table.show(job.title, header, rows)
-
-
-def show_ratios(medians: Medians, name: str, bases: list[str]) -> None:
-    def cell(got: fio.Result, base: fio.Result) -> str:
-        return f"{ratio(got.server_us, base.server_us)} / {ratio(got.iops, base.iops)}"
-
-    rows = [[job.title, *(cell(got[name], got[base]) for base in bases)] for job, got in medians.items()]
-    table.show(f"{name} divided by each other target: server µs / IOPS", ["job", *bases], rows)
+def pairs(builds: list[Build], peers: Collection[str]) -> list[tuple[str, str]]:
+    ours, *others = builds
+    found = [(label(ours, mode), label(build, mode)) for mode in MODES for build in others]
+    found += [(label(ours, mode), label(ours, base)) for mode, base in MODE_PAIRS]
+    return found + [(label(ours, mode), peer) for mode in MODES if MODES[mode].all_builds for peer in peers]
 
 
 def run(args: argparse.Namespace, builds: list[Build], work: Path) -> Outcome:
     require("fio", "fio")
-    jobs, peers = selected_jobs(args), selected_peers(args.peers)
-    ours, others = builds[0], builds[1:]
-    other_modes = [mode for mode in args.modes if mode not in OPTIONS]
-    volumes = len(args.modes) + len(others) * len(other_modes)
-    options.require_space(work, 2 * volumes * args.size + sum(PEERS[name].space(args.size) for name in peers))
+    if args.check:
+        if args.jobs or args.modes or args.peers:
+            raise Failure("--check selects its jobs, modes and peers; leave out those options")
+        args.jobs, args.modes, args.peers = workloads.jobs(limits.JOBS), limits.MODES, [limits.PEER]
+    jobs, modes, peers = selected_jobs(args.jobs), args.modes or ["tls"], selected_peers(args.peers)
+    ours = {mode: label(builds[0], mode) for mode in modes}
+    variants = [
+        (build, mode) for mode in modes for build in (builds if MODES[mode].all_builds else builds[:1])
+    ]
+    sizes = {job.access: postgres.SIZE if job.access == "database" else args.size for job in jobs}
+    peers = peers if "socket" in sizes else []
+    space = 2 * len(variants) * sum(sizes.values())
+    options.require_space(work, space + sum(PEERS[name].space(args.size) for name in peers))
     with ExitStack() as stack:
-        targets, stor = start_stor(stack, ours, args.modes, work, args.size)
-        own_names, idle = [target.name for target in targets], resident(stor)
-        for build in others:
-            targets += start_stor(stack, build, other_modes, work, args.size)[0]
-        first_peer = len(targets)
+        targets, stor = start_stor(stack, variants, sizes, work)
+        idle, peer_names = memory(stor), {}
         for name in peers:
             note(f"starting {name}")
-            targets.append(stack.enter_context(PEERS[name].start(work, args.size)))
-        passes = measure(args, jobs, targets)
-        after = resident(stor)
-    medians = {job: {name: median_result(got) for name, got in passes[job].items()} for job in jobs}
+            targets["socket"].append(stack.enter_context(PEERS[name].start(work, args.size)))
+            peer_names[name] = targets["socket"][-1].name
+        note("filling the volumes")
+        for access, size in sizes.items():
+            for target in targets[access]:
+                fio.fill(target, size)
+        targets["database"] = [stack.enter_context(postgres.start(device)) for device in targets["database"]]
+        results = {job.name: job.compare(args, targets[job.access]) for job in jobs}
+        figures = comparison.report(results, pairs(builds, peer_names.values()))
+        after = memory(stor)
 
-    show_jobs(passes, medians)
-    for mode in args.modes:
-        bases = [name for name in own_names if mode in BASES and name == label(ours, BASES[mode])]
-        if mode in other_modes:
-            bases += [label(build, mode) for build in others]
-            bases += [peer.name for peer in targets[first_peer:]]
-        if bases and label(ours, mode) in own_names:
-            show_ratios(medians, label(ours, mode), bases)
-    if idle:
-        rows = [[name, number(idle[name]), number(after[name])] for name in idle]
-        table.show(
-            f"Resident memory of {label(ours, 'tls')} in MiB", ["process", "idle", "after the jobs"], rows
-        )
+    rows = [[name, table.number(idle[name]), table.number(after[name])] for name in idle]
+    table.show(
+        "Memory in MiB: resident for daemons, private for engines",
+        ["process", "idle", "after the jobs"],
+        rows,
+    )
     if args.plot:
+        # The raw disk would dwarf the other bars.
         panels = {
-            job.title: {name: got.server_us for name, got in results.items() if got.server_us}
-            for job, results in medians.items()
+            job.title: {
+                one.name: results[job.name].median(one.name, "iops")
+                for one in targets[job.access]
+                if one.servers
+            }
+            for job in jobs
         }
-        args.plot.write_text(
-            plot.bar_charts("Server CPU time per request in µs (less is better)", panels, own_names)
-        )
-
-    violations: list[str] = []
-    if args.check:
-        violations += limits.memory(idle)
-        for job, got in medians.items():
-            if job.pattern == "randwrite":
-                violations += limits.write(
-                    job.name, got[label(ours, "tls")], got.get(label(ours, "encrypted"))
-                )
-        print("", *violations or ["within all limits"], sep="\n")
-    figures = {
-        job.name: {
-            name: {"median": asdict(medians[job][name]), "passes": list(map(asdict, results))}
-            for name, results in passes[job].items()
-        }
-        for job in jobs
-    }
-    return Outcome({"jobs": figures, "resident_mib": {"idle": idle, "after": after}}, passed=not violations)
+        args.plot.write_text(plot.bar_charts("Requests per second", panels, ours.values()))
+    passed = not args.check or limits.check(idle, results, ours | peer_names)
+    return Outcome(figures | {"memory_mib": {"idle": idle, "after": after}}, passed)

@@ -1,43 +1,43 @@
 """Reads on a node that has a replica, against reads on a client node.
 
-All nodes share one machine, so the figures show the saved CPU time but no saved network latency.
+The volumes take turns in short runs. All nodes share one machine, so the figures show the saved CPU time but
+no saved network latency.
 """
 
 import argparse
+from contextlib import ExitStack
 from pathlib import Path
 
-from .. import fio, options, scenario
-from ..cluster import CLIENT, Cluster
-from .jobs import Job
+from .. import cluster, fio, options, paired
+from ..process import Failure
+from . import comparison, workloads
 
-JOBS = (Job("randread", 4, 1), Job("randread", 4, 32), Job("read", 128, 16))
+JOBS = "randread-1,randread-32,read-16"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    scenario.add_options(parser)
-    parser.add_argument("--seconds", type=options.count, default=10, help="of each job (default: 10)")
-    parser.add_argument("--size", type=options.size, default="1g", help="default: 1g")
-
-
-def measure(args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
-    targets = {}
-    for place in ("remote", "local"):
-        stor.create(place, args.size)
-        # The last replica, because an engine without a preference may read from the first.
-        node = stor.volume(place)["replicas"][-1]["node"] if place == "local" else CLIENT
-        targets[place] = stor.attach(place, node)
-        fio.fill(targets[place], args.size)
-    figures: scenario.Figures = {}
-    for job in JOBS:
-        settings = fio.timed(job.pattern, job.block_kib, job.depth, args.size, args.seconds)
-        got = {place: fio.run(target, settings) for place, target in targets.items()}
-        for place, result in got.items():
-            figures[f"{job.name}, {place}: IOPS"] = result.iops
-            figures[f"{job.name}, {place}: server µs"] = result.server_us
-        figures[f"{job.name}: server µs, local / remote"] = got["local"].server_us / got["remote"].server_us
-    return figures
+    paired.add_options(parser)
+    add = parser.add_argument
+    add("--size", type=options.size, default="256m", help="default: 256m")
+    add("--jobs", type=workloads.jobs, default=JOBS, help="default: %(default)s")
+    add("--plain", action="store_true", help="send volume data without TLS")
 
 
 def run(args: argparse.Namespace, builds: list[options.Build], work: Path) -> options.Outcome:
-    options.require_space(work, 4 * args.size)
-    return scenario.compare("Reads from a local replica", measure, args, builds, work)
+    if any(job.access != "socket" for job in args.jobs):
+        raise Failure("--jobs: this scenario has no kernel device; leave out pgbench and the device- jobs")
+    options.require_space(work, 4 * len(builds) * args.size)
+    with ExitStack() as stack:
+        targets = []
+        for build in builds:
+            stor = stack.enter_context(cluster.start(build, work, cluster.PLAIN_DATA if args.plain else None))
+            for place in ("local", "remote"):
+                stor.create(place, args.size)
+                # The last replica, because an engine without a preference may read from the first.
+                node = stor.volume(place)["replicas"][-1]["node"] if place == "local" else cluster.CLIENT
+                targets.append(stor.attach(place, node, f"{build.name}, {place}"))
+                fio.fill(targets[-1], args.size)
+        results = {job.name: job.compare(args, targets) for job in args.jobs}
+    pairs = [(f"{build.name}, local", f"{build.name}, remote") for build in builds]
+    pairs += [(targets[0].name, other.name) for other in targets[2:]]
+    return options.Outcome(comparison.report(results, pairs))

@@ -36,7 +36,12 @@ def nbdkit(work: Path, size: int) -> Iterator[Target]:
     with process.daemon(["nbdkit", "--foreground", "-U", socket, "-P", ready, "file", image], log) as child:
         process.wait_for("nbdkit", lambda: ready.exists() or child.poll() is not None, 30)
         process.require_running(child, log)
-        yield Target("nbdkit", {"ioengine": "nbd", "uri": f"nbd+unix:///?socket={socket}"}, [child.pid])
+        yield Target(
+            "nbdkit",
+            {"ioengine": "nbd", "uri": f"nbd+unix:///?socket={socket}"},
+            [child.pid],
+            cached_file=image,
+        )
 
 
 @dataclass(frozen=True)
