@@ -24,7 +24,7 @@ pub enum CheckResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NodeFinding {
-    /// What was tested: `satellite`, `transport`, `lvm`, `clock` or `data-path`.
+    /// What was tested: `satellite`, `transport`, `lvm`, `clock`, `firewalld`, `selinux` or `data-path`.
     pub check: String,
     /// The transport, program, kernel module or storage node that was tested. Empty if there is none.
     pub subject: String,
