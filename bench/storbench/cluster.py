@@ -138,13 +138,16 @@ class Cluster:
 
 
 @contextmanager
-def start(build: Build, work: Path, settings: Mapping[str, str] | None = None) -> Iterator[Cluster]:
+def start(
+    build: Build, work: Path, settings: Mapping[str, str] | None = None, controllers: int = len(CONTROLLERS)
+) -> Iterator[Cluster]:
     """Runs a new cluster until the block ends, and then deletes it. `settings` are environment variables."""
     # The name is short because the path of a unix socket has at most 107 bytes.
     with TemporaryDirectory(prefix="", dir=work) as parent:
         cluster = Cluster(build, Path(parent) / "c", settings or {})
         log = Path(parent) / "quickstart.log"
         command: process.Command = [build.programs / "storctl", "quickstart", "--empty", "--dir", cluster.dir]
+        command = [*command, "--controllers", str(controllers)]
         try:
             with process.daemon(command, log, cluster.env, signal.SIGINT) as child, closing(cluster.api):
 

@@ -117,7 +117,11 @@ def memory(stor: cluster.Cluster) -> dict[str, float]:
 
 
 def start_stor(
-    stack: ExitStack, variants: list[tuple[Build, str]], sizes: Mapping[str, int], work: Path
+    stack: ExitStack,
+    variants: list[tuple[Build, str]],
+    sizes: Mapping[str, int],
+    work: Path,
+    controllers: int,
 ) -> tuple[dict[str, list[fio.Target]], cluster.Cluster]:
     """Returns the targets for each kind of access, and the first build's cluster, with TLS if it has one."""
     clusters: dict[str, cluster.Cluster] = {}
@@ -126,7 +130,9 @@ def start_stor(
         note(f"starting {label(build, mode)}")
         name = label(build, mode if MODES[mode].settings else "tls")
         if name not in clusters:
-            clusters[name] = stack.enter_context(cluster.start(build, work, MODES[mode].settings))
+            clusters[name] = stack.enter_context(
+                cluster.start(build, work, MODES[mode].settings, controllers)
+            )
         for access, size in sizes.items():
             targets[access].append(attach(stack, clusters[name], mode, access, size))
     return targets, clusters.get(label(variants[0][0], "tls"), next(iter(clusters.values())))
@@ -155,7 +161,9 @@ def run(args: argparse.Namespace, builds: list[Build], work: Path) -> Outcome:
     space = 2 * len(variants) * sum(sizes.values())
     options.require_space(work, space + sum(PEERS[name].space(args.size) for name in peers))
     with ExitStack() as stack:
-        targets, stor = start_stor(stack, variants, sizes, work)
+        # Raft's heartbeats would add to the figures per request, but the memory limit is for a full cluster.
+        controllers = len(cluster.CONTROLLERS) if args.check else 1
+        targets, stor = start_stor(stack, variants, sizes, work, controllers)
         idle, peer_names = memory(stor), {}
         for name in peers:
             note(f"starting {name}")

@@ -30,7 +30,9 @@ def run(args: argparse.Namespace, builds: list[options.Build], work: Path) -> op
     with ExitStack() as stack:
         targets = []
         for build in builds:
-            stor = stack.enter_context(cluster.start(build, work, cluster.PLAIN_DATA if args.plain else None))
+            stor = stack.enter_context(
+                cluster.start(build, work, cluster.PLAIN_DATA if args.plain else None, controllers=1)
+            )
             for place in ("local", "remote"):
                 stor.create(place, args.size)
                 # The last replica, because an engine without a preference may read from the first.

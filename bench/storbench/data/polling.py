@@ -85,7 +85,7 @@ def run(args: argparse.Namespace, builds: list[options.Build], work: Path) -> op
     figures = {}
     with ExitStack() as stack:
         clusters = {
-            name: Volumes(stack, stack.enter_context(cluster.start(build, work, settings)))
+            name: Volumes(stack, stack.enter_context(cluster.start(build, work, settings, controllers=1)))
             for name, (build, settings) in variants.items()
         }
         for title, count, load in (
