@@ -301,7 +301,7 @@ impl<P: Payload> Engine<P> {
         {
             peer.counters.latency.record(latency);
             if sent.kind != Kind::Read && io.0 < FIRST_INTERNAL_IO {
-                peer.speed.record(latency, sent.length);
+                peer.speed.record(now, latency, sent.length);
             }
         }
         match sent.kind {

@@ -226,6 +226,17 @@ fn healthy_differences_are_not_slow() {
 }
 
 #[test]
+fn bursts_that_saturate_a_link_are_not_slow() {
+    let mut load = Load::with_slow_c();
+    load.range = ByteRange::new(0, SIZE);
+    for _ in 0..10 {
+        load.run(2);
+        load.rig.run(8000);
+    }
+    assert_eq!((load.slow(), load.changes), (vec![], vec![]));
+}
+
+#[test]
 fn short_episodes_do_not_add_up() {
     let mut load = Load::with_slow_c();
     for latency in [500, 0].repeat(5) {

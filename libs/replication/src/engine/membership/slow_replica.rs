@@ -33,9 +33,9 @@ const SCORE_TTL: Duration = Duration::from_mins(1);
 const MIN_FACTOR: u32 = 8;
 /// A latency below the request timeout over this value is never slow, so a class can allow for slow media.
 const REQUEST_TIMEOUT_DIVISOR: u32 = 100;
-/// A period is not slow unless its latencies add up to this. A nearly idle volume keeps its redundancy.
-const MIN_TOTAL_LATENCY: Duration = Duration::from_secs(1);
-/// A replica that writes this many bytes per second is saturated, as a healthy hard disk or gigabit link can be.
+/// A period is not slow unless the replica was active for this long. A nearly idle volume keeps its redundancy.
+const MIN_ACTIVE_TIME: Duration = Duration::from_secs(1);
+/// A replica that writes this many bytes per active second is saturated, as a sound hard disk or link can be.
 const BUSY_RATE: u128 = 32 << 20;
 /// Speed never justifies a volume without redundancy.
 const MIN_REMAINING: usize = 2;
@@ -48,8 +48,6 @@ const DELAY_RESET_AFTER: Duration = Duration::from_hours(1);
 const MAX_POSTPONEMENT: Duration = Duration::from_hours(1);
 /// The number of consecutive fast flushes before a trial, and the number of periods in it.
 const REQUIRED_PASSES: u8 = 3;
-/// A trial can fail this far into a period. It ends early because clients wait for its target.
-const MIN_TRIAL_SAMPLE: Duration = Duration::from_secs(1);
 /// A trial fails if one request is pending for this many times the latency limit.
 const TRIAL_TIMEOUT_FACTOR: u32 = 10;
 
@@ -59,6 +57,8 @@ struct Sample {
     requests: u32,
     bytes: u64,
     latency: Duration,
+    /// The time during which at least one of them was pending.
+    active: Duration,
 }
 
 impl Sample {
@@ -86,6 +86,7 @@ struct Exclusion {
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Speed {
     sample: Sample,
+    last_completion: Time,
     score: u8,
     /// Set from [`SLOW_SCORE`] until the score is zero or the exclusion ends.
     fault: Option<ReplicaFault>,
@@ -95,10 +96,12 @@ pub(in crate::engine) struct Speed {
 }
 
 impl Speed {
-    pub(in crate::engine) fn record(&mut self, latency: Duration, bytes: u32) {
+    pub(in crate::engine) fn record(&mut self, now: Time, latency: Duration, bytes: u32) {
         self.sample.requests = self.sample.requests.saturating_add(1);
         self.sample.bytes += u64::from(bytes);
         self.sample.latency += latency;
+        self.sample.active += latency.min(now.since(self.last_completion));
+        self.last_completion = now;
     }
 
     pub(in crate::engine) fn fault(&self) -> Option<ReplicaFault> {
@@ -198,7 +201,7 @@ impl<P: Payload> Engine<P> {
                 self.poll_exclusion(now, replica, period_ends, out);
                 continue;
             }
-            let (comparison, is_copying) = (self.compare_speed(now, replica), !self.copies.is_empty());
+            let (comparison, is_copying) = (self.compare_speed(replica), !self.copies.is_empty());
             if let Some(peer) = self.peers.get_mut(&replica) {
                 peer.speed.score(now, comparison, is_copying);
             }
@@ -252,7 +255,7 @@ impl<P: Payload> Engine<P> {
 
     /// Compares a replica with the slowest one that the volume would still need. One fast replica, such as a local
     /// one, therefore does not make two others slow.
-    fn compare_speed(&self, now: Time, replica: ReplicaId) -> Comparison {
+    fn compare_speed(&self, replica: ReplicaId) -> Comparison {
         let Some(peer) = self.peers.get(&replica) else {
             return Comparison::Unknown;
         };
@@ -275,10 +278,10 @@ impl<P: Payload> Engine<P> {
         } else {
             limit
         };
-        let is_busy = u128::from(sample.bytes) * 1000 >= BUSY_RATE * now.since(self.period_start).as_millis();
+        let is_busy = u128::from(sample.bytes) * 1000 >= BUSY_RATE * sample.active.as_millis();
         if latency < limit || is_busy {
             Comparison::Fast
-        } else if sample.latency < MIN_TOTAL_LATENCY {
+        } else if sample.active < MIN_ACTIVE_TIME {
             Comparison::Unknown
         } else {
             Comparison::Slow(ReplicaFault::Slow {
@@ -344,7 +347,7 @@ impl<P: Payload> Engine<P> {
         period_ends: bool,
         out: &mut Vec<Command<P>>,
     ) {
-        let (is_needed, comparison) = (self.is_needed(now, replica), self.compare_speed(now, replica));
+        let (is_needed, comparison) = (self.is_needed(now, replica), self.compare_speed(replica));
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
@@ -364,9 +367,7 @@ impl<P: Payload> Engine<P> {
             if period_ends && peer.sent.values().all(|sent| sent.purpose != Purpose::SpeedTest) {
                 self.send(now, replica, Message::plain(Kind::Flush), Purpose::SpeedTest, out);
             }
-        } else if let Comparison::Slow(fault) = comparison
-            && now.since(self.period_start) >= MIN_TRIAL_SAMPLE
-        {
+        } else if let Comparison::Slow(fault) = comparison {
             peer.speed.fault = Some(fault);
             self.disconnect(now, replica, out);
         } else if is_late {
