@@ -89,7 +89,7 @@ impl Planner<'_> {
     fn move_to(&self, node: &str, volume: &Volume, bytes: u64) -> Result<PlaceReplica, String> {
         let mut targets: Vec<_> = self.loads.iter().filter(|load| load.location.0 == node).collect();
         if targets.is_empty() {
-            let excluded = self.node(node).and_then(|node| node.excluded.as_deref());
+            let excluded = self.node(node).and_then(why_avoided);
             return Err(excluded.unwrap_or("the node has no usable pool").to_owned());
         }
         targets.sort_by_key(|load| load.percent_at(load.used));
@@ -121,7 +121,7 @@ impl Planner<'_> {
         Err(obstacle.unwrap_or(rule))
     }
 
-    /// The replicas with their pools: first those on drained or cordoned nodes, then those in the fullest pools.
+    /// The replicas with their pools: first those on avoided nodes, then those in the fullest pools.
     fn sources(&self, volume: &Volume) -> impl Iterator<Item = (ReplicaId, &Pool)> {
         let source = |replica: &ReplicaId| {
             let (node, pool) = location(volume, *replica);
@@ -133,7 +133,7 @@ impl Planner<'_> {
             };
             // Among equals, the newest replica moves, because it has probably followed the volume before.
             Some((
-                (node.excluded.is_none(), free_percent, Reverse(*replica)),
+                (why_avoided(node).is_none(), free_percent, Reverse(*replica)),
                 (*replica, pool),
             ))
         };
@@ -144,6 +144,13 @@ impl Planner<'_> {
     fn node(&self, name: &str) -> Option<&Node> {
         self.nodes.iter().find(|node| node.name == name)
     }
+}
+
+fn why_avoided(node: &Node) -> Option<&str> {
+    let fault = node
+        .unreachable
+        .then_some("the node was recently slow or unreachable");
+    node.excluded.as_deref().or(fault)
 }
 
 /// The node to which a replica should move, or `None` if the volume is local. The error is why neither holds.

@@ -50,7 +50,8 @@ fn plan(cluster: &Cluster) -> (Vec<PlaceReplica>, String) {
 
 #[test]
 fn replaced_replica_is_chosen_by_rules_then_by_load() {
-    let cases: [(Change, u32); 4] = [
+    let cases: [(Change, u32); 5] = [
+        (|c| c.nodes[0].unreachable = true, 0),
         (|_| {}, 1),
         (|c| c.nodes[0].excluded = Some("cordoned".into()), 0),
         (
@@ -82,7 +83,8 @@ fn replaced_replica_is_chosen_by_rules_then_by_load() {
 
 #[test]
 fn every_obstacle_prevents_the_move_and_is_shown() {
-    let cases: [(Change, &str); 13] = [
+    let cases: [(Change, &str); 14] = [
+        (|c| c.nodes[2].unreachable = true, "slow or unreachable"),
         (|c| c.volumes[0].locality = false, "off"),
         (|c| c.volumes[0].row.owner = None, "not in use"),
         (
