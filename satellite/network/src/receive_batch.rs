@@ -2,8 +2,9 @@
 
 /// Four large requests share the fixed costs of a batch, and still fit in the CPU's cache.
 const MAX_BYTES: usize = 512 << 10;
-/// Small messages cost more to process than to receive, so their number is limited too.
-const MAX_MESSAGES: usize = 64;
+/// The 4 KiB writes of one receive. A larger batch takes less CPU time, but the next process idles while it is
+/// collected, so fewer requests complete.
+const MAX_MESSAGES: usize = 7;
 
 /// What a connection has received since its last completion. Without a limit, a fast sender would starve the
 /// other connections of the thread.

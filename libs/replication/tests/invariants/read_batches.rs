@@ -19,8 +19,8 @@ fn reads_per_replica(count: u64, len: u64) -> [usize; 2] {
 
 #[test]
 fn small_reads_share_a_replica_up_to_the_batch_size() {
-    assert_eq!(reads_per_replica(16, 4096), [16, 0]);
-    assert_eq!(reads_per_replica(20, 4096), [16, 4]);
+    assert_eq!(reads_per_replica(8, 4096), [8, 0]);
+    assert_eq!(reads_per_replica(12, 4096), [8, 4]);
 }
 
 #[test]

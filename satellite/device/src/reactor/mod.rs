@@ -457,6 +457,12 @@ impl Reactor {
         self.core.admit(fd, token, Kind::ReadStream { buf });
     }
 
+    /// Like [`Reactor::recv_now`], for a stream.
+    pub fn read_now(&mut self, fd: Fd, buf: &mut [u8]) -> usize {
+        let read = self.descriptor(fd).map(|stream| rustix::io::read(stream, buf));
+        read.and_then(Result::ok).unwrap_or(0)
+    }
+
     /// Writes all segments with a single `writev`, as /dev/fuse requires, and completes with the result of
     /// that call. More than 64 segments are rejected with `EINVAL`.
     pub fn write_stream(&mut self, fd: Fd, segments: Vec<Segment>, token: u64) {

@@ -14,7 +14,7 @@ use crate::time::{LEASE, Time};
 use crate::wire::Kind;
 
 /// Reads that arrive together go to one replica until they add up to this many bytes.
-const READ_BATCH_BYTES: u64 = 64 << 10;
+const READ_BATCH_BYTES: u64 = 32 << 10;
 
 /// Reads that were sent to one replica at the same time. They share a packet, a wake-up and a disk submission.
 #[derive(Clone, Copy, Debug)]

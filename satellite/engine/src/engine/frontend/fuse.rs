@@ -14,6 +14,7 @@ use stor_replication::range::ByteRange;
 use stor_satellite_control::engine_control::Config;
 use stor_satellite_control::fuse_session;
 use stor_satellite_network::payload::Data;
+use stor_satellite_network::receive_batch::ReceiveBatch;
 use stor_transport::fuse::{self as proto, Action as Decision, Connection, Errno, READ_BUFFER, Session};
 
 use super::{Context, Frontend, is_interrupted};
@@ -41,13 +42,8 @@ pub(super) struct Fuse {
     writing: usize,
 }
 
-/// The result of a read from the FUSE connection.
-enum Incoming {
-    /// An I/O request for the volume.
-    Request(Requester, Request<Data>),
-    /// Nothing to do.
-    Nothing,
-}
+/// An I/O request for the volume.
+type Incoming = (Requester, Request<Data>);
 
 impl Fuse {
     /// Takes ownership of the connection and resumes the saved session, if there is one. If that session
@@ -90,34 +86,35 @@ impl Fuse {
         Ok(fuse)
     }
 
-    /// Handles a completed read.
-    fn read(
-        &mut self,
-        completion: Completion,
-        pause: bool,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-    ) -> Incoming {
-        let buf = completion.buf.unwrap_or_else(|| pool.take(READ_BUFFER));
-        let count = match completion.result {
+    /// Handles a completed read, and the requests that wait behind it: the kernel returns one for each read.
+    fn read(&mut self, completion: Completion, context: &mut Context<'_>) {
+        let pause = context.in_flight.is_full();
+        context.arrivals.paused |= pause || completion.result.is_err();
+        let mut buf = completion.buf.unwrap_or_else(|| context.pool.take(READ_BUFFER));
+        let mut count = match completion.result {
             Ok(Outcome::Count(count)) => count,
             Ok(_) => 0,
             Err(error) if is_interrupted(&error) => {
                 self.paused = Some(buf);
-                return Incoming::Nothing;
+                return;
             }
-            Err(error) => {
-                self.failed(&error, buf, reactor);
-                return Incoming::Nothing;
-            }
+            Err(error) => return self.failed(&error, buf, context.reactor),
         };
-        let (incoming, buf) = self.request(buf, count, reactor, pool);
+        let mut batch = ReceiveBatch::default();
+        while count > 0 {
+            let incoming;
+            (incoming, buf) = self.request(buf, count, context.reactor, context.pool);
+            context.arrivals.requests.extend(incoming);
+            if pause || !batch.continues(count, context.arrivals.requests.len()) {
+                break;
+            }
+            count = context.reactor.read_now(self.fd, &mut buf);
+        }
         if pause {
             self.paused = Some(buf);
         } else {
-            reactor.read_stream(self.fd, buf, READ);
+            context.reactor.read_stream(self.fd, buf, READ);
         }
-        incoming
     }
 
     /// Handles a read error. ENODEV and similar errors mean that the mount has closed. Other errors concern a
@@ -136,15 +133,21 @@ impl Fuse {
         }
     }
 
-    fn request(&mut self, buf: Buf, count: usize, reactor: &mut Reactor, pool: &BufPool) -> (Incoming, Buf) {
+    fn request(
+        &mut self,
+        buf: Buf,
+        count: usize,
+        reactor: &mut Reactor,
+        pool: &BufPool,
+    ) -> (Option<Incoming>, Buf) {
         let parsed = buf.get(..count).map(proto::parse);
         let decision = match parsed {
             Some(Ok(request)) => self.connection.handle(&request),
             Some(Err(error)) => {
                 tracing::error!(%error, "cannot parse a FUSE request");
-                return (Incoming::Nothing, buf);
+                return (None, buf);
             }
-            None => return (Incoming::Nothing, buf),
+            None => return (None, buf),
         };
         match decision {
             Decision::Reply(bytes) => self.write(vec![Segment::Bytes(bytes.into())], reactor),
@@ -159,7 +162,7 @@ impl Fuse {
             Decision::NoReply => {}
             Decision::Data(data) => return self.data(data, buf, reactor, pool),
         }
-        (Incoming::Nothing, buf)
+        (None, buf)
     }
 
     /// Converts a FUSE data request into a volume request. The loop device aligns its I/O to the logical
@@ -170,7 +173,7 @@ impl Fuse {
         buf: Buf,
         reactor: &mut Reactor,
         pool: &BufPool,
-    ) -> (Incoming, Buf) {
+    ) -> (Option<Incoming>, Buf) {
         let (unique, offset, len) = match &data {
             proto::Data::Read { unique, offset, len } => (*unique, *offset, u64::from(*len)),
             proto::Data::Write {
@@ -186,40 +189,26 @@ impl Fuse {
         let range = ByteRange::new(offset, len);
         if !range.is_aligned_to(self.sector_size.into()) {
             self.write(vec![Segment::copy(&proto::error(unique, Errno::INVAL))], reactor);
-            return (Incoming::Nothing, buf);
+            return (None, buf);
         }
-        let requester = |reply_kind| Requester::Fuse { unique, reply_kind };
-        let zero = |discard| Request::Zero {
-            range,
-            discard,
-            fua: false,
-        };
-        match data {
-            proto::Data::Read { .. } => (
-                Incoming::Request(requester(ReplyKind::Read { offset }), Request::Read(range)),
-                buf,
-            ),
-            proto::Data::Flush { .. } => (Incoming::Request(requester(ReplyKind::Done), Request::Flush), buf),
-            proto::Data::Discard { .. } => (Incoming::Request(requester(ReplyKind::Done), zero(true)), buf),
-            proto::Data::Zero { .. } => (Incoming::Request(requester(ReplyKind::Done), zero(false)), buf),
+        let fua = false;
+        let zero = |discard| Request::Zero { range, discard, fua };
+        let (reply_kind, request, buf) = match data {
+            proto::Data::Read { .. } => (ReplyKind::Read { offset }, Request::Read(range), buf),
+            proto::Data::Flush { .. } => (ReplyKind::Done, Request::Flush, buf),
+            proto::Data::Discard { .. } => (ReplyKind::Done, zero(true), buf),
+            proto::Data::Zero { .. } => (ReplyKind::Done, zero(false), buf),
             proto::Data::Write { payload, .. } => {
-                let reply_kind = ReplyKind::Written {
-                    len: u32::try_from(payload.len()).unwrap_or(u32::MAX),
-                };
+                let len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
                 let (data, buf) = take_payload(buf, payload, pool);
                 (
-                    Incoming::Request(
-                        requester(reply_kind),
-                        Request::Write {
-                            range,
-                            data,
-                            fua: false,
-                        },
-                    ),
+                    ReplyKind::Written { len },
+                    Request::Write { range, data, fua },
                     buf,
                 )
             }
-        }
+        };
+        (Some((Requester::Fuse { unique, reply_kind }, request)), buf)
     }
 
     fn resume_reading(&mut self, reactor: &mut Reactor) {
@@ -245,14 +234,9 @@ impl Fuse {
 impl Frontend for Fuse {
     fn completed(&mut self, completion: Completion, context: &mut Context<'_>) {
         if completion.token == WRITE {
-            return self.written(&completion);
-        }
-        let pause = context.in_flight.is_full();
-        context.arrivals.paused |= pause || completion.result.is_err();
-        if let Incoming::Request(requester, request) =
-            self.read(completion, pause, context.reactor, context.pool)
-        {
-            context.arrivals.requests.push((requester, request));
+            self.written(&completion);
+        } else {
+            self.read(completion, context);
         }
     }
 
