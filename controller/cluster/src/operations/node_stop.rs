@@ -173,7 +173,10 @@ fn outage(
         return None;
     }
     let remedy = if replicas.len() > min {
-        format!("wait until its other replicas are in sync: storctl replica list {name}")
+        format!(
+            "wait until its other replicas are in sync: storctl replica list {name}; to resync a slow one now: \
+             storctl replica resync {name}"
+        )
     } else {
         format!("add a replica: storctl volume set {name} --replicas {}", min + 1)
     };

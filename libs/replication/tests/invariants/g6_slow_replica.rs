@@ -8,12 +8,12 @@ use stor_replication::engine::{Event, ReplicaFault, Timeouts};
 use stor_replication::ids::{OpId, ReplicaId};
 use stor_replication::range::ByteRange;
 use stor_replication::time::Time;
-use stor_replication::volume_row::{Change, EjectReason, decide};
+use stor_replication::volume_row::{Change, EjectReason, SyncState, decide};
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, C, Rig, SIZE, block, row};
 
-/// A client that rewrites one range, at most 100 times per second. `A` is the local replica.
+/// A client that rewrites one range, at most 100 times per second.
 struct Load {
     rig: Rig,
     /// The latency of each replica in milliseconds, for the `delayed` kinds of requests.
@@ -28,7 +28,11 @@ struct Load {
 
 impl Load {
     fn new(members: &[ReplicaId], min_in_sync: u8, latencies: [u64; 4]) -> Self {
-        let mut rig = Rig::new(row(members, &[], min_in_sync), true, Some(A));
+        Self::on(None, members, min_in_sync, latencies)
+    }
+
+    fn on(local: Option<ReplicaId>, members: &[ReplicaId], min_in_sync: u8, latencies: [u64; 4]) -> Self {
+        let mut rig = Rig::new(row(members, &[], min_in_sync), true, local);
         rig.run(200);
         Self {
             rig,
@@ -176,7 +180,7 @@ fn operator_ends_an_exclusion() {
 #[test]
 fn needed_replica_stays_and_is_read_last() {
     for (members, min_in_sync) in [(&[A, B][..], 1), (&[A, B, C], 3)] {
-        let mut load = Load::new(members, min_in_sync, [200, 0, 0, 0]);
+        let mut load = Load::on(Some(A), members, min_in_sync, [200, 0, 0, 0]);
         load.run(60);
         assert_eq!((load.slow(), load.changes.len()), (vec![A], 0));
         load.rig.read(1, block(9));
@@ -184,6 +188,32 @@ fn needed_replica_stays_and_is_read_last() {
         load.rig.run(75_000);
         assert_eq!(load.slow(), [], "the finding expires on an idle volume");
     }
+}
+
+#[test]
+fn exclusion_leaves_the_minimum_on_other_nodes() {
+    for (local, min_in_sync, expected) in [(A, 2, &[A, B, C][..]), (A, 1, &[A, B]), (C, 2, &[A, B])] {
+        let mut load = Load::on(Some(local), &[A, B, C], min_in_sync, [0, 0, 200, 0]);
+        load.run(60);
+        assert_eq!((load.slow(), &load.in_sync()[..]), (vec![C], expected));
+    }
+}
+
+#[test]
+fn excluded_replica_returns_so_that_a_move_can_end() {
+    let (mut load, new) = (Load::without_c(), ReplicaId(4));
+    let mut entry = load.rig.row.replicas[&C].clone();
+    (entry.node, entry.joined) = ("n4".to_owned(), None);
+    entry.state = SyncState::Stale {
+        since: None,
+        reason: EjectReason::New,
+    };
+    load.rig.row.replicas.insert(new, entry);
+    load.rig.info.insert(new, load.rig.info[&C].clone());
+    load.rig.row.revision += 1;
+    load.rig.step(Event::Row(load.rig.row.clone()));
+    assert!(load.seconds_until(&[A, B, C, new]) <= 20);
+    assert!(load.seconds_until(&[A, B, new]) <= 60);
 }
 
 #[test]
@@ -206,7 +236,7 @@ fn healthy_differences_are_not_slow() {
     type Adjust = fn(&mut Load);
     let cases: [(&str, Adjust); 6] = [
         ("all are slow", |load| load.latencies = [300; 4]),
-        ("only the local one is fast", |load| {
+        ("only one is fast", |load| {
             load.latencies = [0, 150, 200, 0];
         }),
         ("overload", |load| load.latencies = [40, 50, 300, 0]),

@@ -73,6 +73,8 @@ fn excluded(seed: u64) -> World {
         plan.latency_spikes,
     ) = (3, 2, false, false);
     let mut world = World::with(rng, plan, false);
+    // On the slow node or a diskless one: an engine beside a fast replica needs the slow one for a failover.
+    world.attach_on(if seed < 3 { 0 } else { 3 }, true);
     world.slow_disk = SlowDisk {
         latency: 200 * MS,
         until: u64::MAX,

@@ -435,6 +435,7 @@ impl<P: Payload> Engine<P> {
             Some(&member.node) == row.owner.as_ref() && !self.row.replicas.contains_key(replica)
         });
         self.local = added_here.map(|(replica, _)| *replica).or(self.local);
+        self.readmit_for_move(now, &row);
         self.row = row;
         self.needs_advance = true;
         if grows {

@@ -20,7 +20,7 @@ use crate::engine::resync::Resync;
 use crate::engine::{Command, Engine, Phase, ReplicaFault, UNREACHABLE_AFTER};
 use crate::ids::ReplicaId;
 use crate::time::Time;
-use crate::volume_row::EjectReason;
+use crate::volume_row::{EjectReason, ReplicaEntry, VolumeRow};
 use crate::wire::Kind;
 
 /// Latencies are averaged and compared over this time.
@@ -319,7 +319,19 @@ impl<P: Payload> Engine<P> {
         let is_usable = |peer: &&Peer<P>| {
             peer.failure(now).is_none() && !peer.is_offline(now, UNREACHABLE_AFTER) && !peer.waits_for_space()
         };
-        self.peers_beside(replica).filter(is_usable).count() < self.min_remaining()
+        let usable = || self.peers_beside(replica).filter(is_usable);
+        // If this node dies, the next engine needs the minimum on other nodes before it can resync anything (R16).
+        let local = self.local.and_then(|local| self.peers.get(&local));
+        let remote = usable().filter(|peer| local.is_none_or(|local| local.bit != peer.bit));
+        usable().count() < self.min_remaining() || remote.count() < self.row.effective_min_in_sync()
+    }
+
+    /// Ends all exclusions if `next` has a new replica in sync, because a move ends only when all replicas are.
+    pub(super) fn readmit_for_move(&mut self, now: Time, next: &VolumeRow) {
+        let was_new = |replica| self.row.replicas.get(&replica).is_some_and(ReplicaEntry::is_new);
+        if next.in_sync().any(was_new) {
+            self.peers.values_mut().for_each(|peer| peer.end_exclusion(now));
+        }
     }
 
     /// Excludes a replica that was slow when it left the in-sync set.
