@@ -138,7 +138,14 @@ mod tests {
             .unwrap();
         fs::create_dir(paths.keys()).unwrap();
         let key = paths.keys().join("db.key");
-        for file in [&key, &paths.identity(), &paths.desired(), &paths.timeline()] {
+        let orphan = paths.loop_record(stor_replication::ids::VolumeId(uuid::Uuid::from_u128(1)));
+        for file in [
+            &key,
+            &orphan,
+            &paths.identity(),
+            &paths.desired(),
+            &paths.timeline(),
+        ] {
             fs::write(file, "x").unwrap();
         }
         assert!(matches!(reset(&root, &devices), Err(ResetError::Running(_))));

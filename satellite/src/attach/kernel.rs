@@ -428,7 +428,6 @@ impl Devices for KernelDevices {
                 Err(error) => return Err(DeviceError::Failed(error.to_string())),
             }
         }
-        loop_record::remove(&self.paths, volume)?;
         let removed = self.paths.remove_mount_point(volume);
         removed.map_err(|error| DeviceError::Failed(error.to_string()))
     }
@@ -440,7 +439,7 @@ impl Devices for KernelDevices {
         let entries = fs::read_dir(&directory).map_err(|error| failed("list", &directory, error))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names
-            .filter_map(|name| Uuid::parse_str(&name).ok())
+            .filter_map(|name| Uuid::parse_str(name.trim_end_matches(".loop")).ok())
             .map(VolumeId)
             .chain(self.nbd.leftovers()?)
             .collect())

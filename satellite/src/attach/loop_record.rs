@@ -4,18 +4,12 @@
 //! The kernel then reports only the file's name, which is the same for all volumes. The record holds the disk
 //! sequence number, which is unique within a boot and changes with the backing file. It needs Linux 5.15.
 
-use std::path::PathBuf;
 use std::{fs, io};
 
 use stor_device::clock;
 use stor_replication::ids::VolumeId;
 
-use super::device::{DeviceError, failed};
 use crate::state_dir::Paths;
-
-fn path(paths: &Paths, volume: VolumeId) -> PathBuf {
-    paths.fuse().join(format!("{volume}.loop"))
-}
 
 fn identity(number: u32) -> io::Result<String> {
     let sequence = fs::read_to_string(format!("/sys/block/loop{number}/diskseq"))?;
@@ -26,21 +20,13 @@ fn identity(number: u32) -> io::Result<String> {
 pub(super) fn store(paths: &Paths, volume: VolumeId, number: u32) {
     if !matches(paths, volume, number)
         && let Ok(identity) = identity(number)
-        && let Err(error) = fs::write(path(paths, volume), identity)
+        && let Err(error) = fs::write(paths.loop_record(volume), identity)
     {
         tracing::warn!(%volume, %error, "cannot record the loop device");
     }
 }
 
 pub(super) fn matches(paths: &Paths, volume: VolumeId, number: u32) -> bool {
-    let recorded = fs::read_to_string(path(paths, volume));
+    let recorded = fs::read_to_string(paths.loop_record(volume));
     recorded.is_ok_and(|recorded| identity(number).is_ok_and(|current| current == recorded))
-}
-
-pub(super) fn remove(paths: &Paths, volume: VolumeId) -> Result<(), DeviceError> {
-    let path = path(paths, volume);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", &path, error)),
-        _ => Ok(()),
-    }
 }

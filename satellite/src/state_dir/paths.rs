@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use stor_replication::ids::VolumeId;
 
+use super::removal::remove_file;
 use super::{MAX_SOCKET_PATH, StateDirError, create_directory, fallback_socket_directory, runtime, system};
 
 /// Marker file in an engine's directory. If it exists, the labels of the volume's devices include the node
@@ -160,6 +161,11 @@ impl Paths {
         self.fuse().join(volume.to_string())
     }
 
+    /// The file that identifies a volume's loop device.
+    pub fn loop_record(&self, volume: VolumeId) -> PathBuf {
+        self.fuse().join(format!("{volume}.loop"))
+    }
+
     /// The ownership label that a kernel driver stores with a device. It starts with the volume ID.
     pub fn device_label(&self, volume: VolumeId) -> String {
         let (root, engine) = (self.root.display(), self.engine(volume));
@@ -196,7 +202,7 @@ impl Paths {
         self.remove_mount_point(volume)
     }
 
-    /// Removes the mount point of a volume. Fails while a file system is mounted there.
+    /// Removes the mount point of a volume and the record of its loop device. Fails while a file system is mounted there.
     pub fn remove_mount_point(&self, volume: VolumeId) -> Result<(), StateDirError> {
         let legacy = self.legacy_mount_point(volume);
         // Try the legacy mount point first. If it is mounted, looking up the current one inside it would send
@@ -209,7 +215,7 @@ impl Paths {
         };
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system("remove", &legacy, error)),
-            _ => Ok(()),
+            _ => remove_file(&self.loop_record(volume)),
         }
     }
 }

@@ -56,7 +56,7 @@ impl StateDir {
     }
 }
 
-fn remove_file(path: &Path) -> Result<(), StateDirError> {
+pub(super) fn remove_file(path: &Path) -> Result<(), StateDirError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system("remove", path, error)),
         _ => Ok(()),
