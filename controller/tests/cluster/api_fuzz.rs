@@ -471,7 +471,11 @@ async fn send_many(
 ) -> BTreeMap<String, BTreeSet<u16>> {
     let http = controller.http();
     let mut coverage: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
-    for _ in 0..REQUESTS {
+    // Every change of the API changes the random sequence, which may then need longer to reach all operations.
+    for sent in 0..2 * REQUESTS {
+        if sent >= REQUESTS && coverage.len() == generator.operations.len() {
+            break;
+        }
         let request = generator.request();
         let (status, reached) = send(&http, &controller.url(), &request).await;
         if reached {
