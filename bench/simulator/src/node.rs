@@ -11,8 +11,9 @@ use stor_pki::TrustBundle;
 use stor_proto::satellite::from_controller::Kind as Received;
 use stor_proto::satellite::from_satellite::Kind as Sent;
 use stor_proto::satellite::{
-    Desired, Engine, EngineCounters, EngineState, EngineStatus, FromController, Hello, LatencyHistogram,
-    PoolStatus, Replica, ReplicaCounters, ReplicaState, ReplicaStatus, Status, StatusDelta, TransportProbe,
+    ChecksumMode, Desired, Engine, EngineCounters, EngineState, EngineStatus, FromController, Hello,
+    LatencyHistogram, PoolStatus, Replica, ReplicaChecksums, ReplicaCounters, ReplicaState, ReplicaStatus,
+    Status, StatusDelta, TransportProbe,
 };
 use stor_proto::{Features, LATENCY_BOUNDS_US};
 
@@ -142,6 +143,10 @@ fn ready(replica: &Replica) -> ReplicaStatus {
         allocated_bytes: 1 << 20,
         size_bytes: replica.size_bytes,
         lineage: replica.lineage.clone(),
+        checksums: replica.checksums().then(|| ReplicaChecksums {
+            mode: ChecksumMode::On.into(),
+            ..ReplicaChecksums::default()
+        }),
         ..ReplicaStatus::default()
     }
 }
@@ -178,6 +183,7 @@ fn serving(engine: &Engine) -> Option<EngineStatus> {
         secondaries_revision: volume.revision,
         desired_attachment: engine.attachment,
         counters: Some(counters),
+        supports_checksums: true,
         ..EngineStatus::default()
     })
 }
