@@ -14,6 +14,7 @@ mod checksums;
 mod failpoints;
 mod faults;
 mod machines;
+mod vms;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

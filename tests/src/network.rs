@@ -5,7 +5,8 @@
 //!   test's own namespace ── veth ──┐
 //!   n1 ── veth ──┐                 │
 //!   n2 ── veth ──┼── bridge in a namespace of its own; cuts are its filters
-//!   k1 ── veth ──┘
+//!   k1 ── veth ──┤
+//!   VM ── tap ───┘
 //! ```
 //!
 //! A cut drops frames silently, like a broken switch, so connections hang without an error. The test can
@@ -123,12 +124,23 @@ pub fn isolate(machine: &str, others: &[&str], traffic: Traffic) -> Vec<Cut> {
     cuts
 }
 
+/// The port of a virtual machine on the bridge.
+#[derive(Debug)]
+pub(crate) struct Tap {
+    /// The namespace of the bridge, in which the VM's kernel must run.
+    pub(crate) namespace: PathBuf,
+    pub(crate) interface: String,
+    /// The machine's position in the network.
+    pub(crate) index: usize,
+}
+
 /// The network namespaces and the bridge of one test, with the active cuts.
 #[derive(Debug)]
 pub struct Network {
     prefix: String,
     subnet: Option<u8>,
     machines: Vec<String>,
+    vms: Mutex<Vec<String>>,
     cuts: Mutex<Vec<(u32, Vec<Cut>)>>,
 }
 
@@ -166,6 +178,7 @@ impl Network {
             prefix: format!("{PREFIX}{}-{number}-", std::process::id()),
             subnet,
             machines: machines.iter().map(|name| (*name).to_owned()).collect(),
+            vms: Mutex::default(),
             cuts: Mutex::default(),
         };
         network.build(&format!("st{}-{number}", std::process::id()))?;
@@ -206,11 +219,45 @@ impl Network {
         format!("{}{machine}", self.prefix)
     }
 
-    /// Returns a machine's address. 198.18.0.0/15 is reserved for network tests.
+    /// Returns the port of a virtual machine, which is created when the VM first boots.
+    pub(crate) fn tap(&self, vm: &str) -> anyhow::Result<Tap> {
+        let (switch, interface) = (self.name("switch"), format!("p-{vm}"));
+        if self.index(vm).is_err() {
+            ip(&format!("-n {switch} tuntap add {interface} mode tap"))?;
+            ip(&format!("-n {switch} link set {interface} master br0 up"))?;
+            let mut vms = self.vms.lock().unwrap_or_else(PoisonError::into_inner);
+            vms.push(vm.to_owned());
+        }
+        Ok(Tap {
+            namespace: self.namespace("switch"),
+            interface,
+            index: self.index(vm)?,
+        })
+    }
+
+    fn index(&self, machine: &str) -> anyhow::Result<usize> {
+        let vms = self.vms.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = self
+            .machines
+            .iter()
+            .chain(&*vms)
+            .position(|known| known == machine);
+        index.with_context(|| format!("machine {machine} not found"))
+    }
+
+    /// Returns a machine's address.
     pub fn address(&self, machine: &str) -> anyhow::Result<String> {
-        let index = self.machines.iter().position(|known| known == machine);
-        let index = index.with_context(|| format!("machine {machine} not found"))?;
-        Ok(format!("198.18.{}.{}", self.subnet.unwrap_or(0), 11 + index))
+        Ok(self.host(11 + self.index(machine)?))
+    }
+
+    /// Returns one of 50 addresses that belong to no machine.
+    pub fn spare_address(&self, index: usize) -> String {
+        self.host(200 + index % 50)
+    }
+
+    /// 198.18.0.0/15 is reserved for network tests.
+    fn host(&self, number: usize) -> String {
+        format!("198.18.{}.{number}", self.subnet.unwrap_or(0))
     }
 
     /// Returns the path of a machine's namespace, for `nsenter --net=`.
@@ -218,7 +265,7 @@ impl Network {
         Path::new(NETNS_DIR).join(self.name(machine))
     }
 
-    /// Names of all machines.
+    /// Names of all machines that are namespaces.
     pub fn machines(&self) -> Vec<&str> {
         self.machines.iter().map(String::as_str).collect()
     }

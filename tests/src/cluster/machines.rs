@@ -179,12 +179,12 @@ impl Cluster {
         self.wait_healthy()
     }
 
-    fn add_node(&self, name: &str) -> anyhow::Result<()> {
-        let storage = STORAGE.contains(&name);
+    /// Creates a node in the catalogue, and its join token.
+    pub(super) fn register_node(&self, name: &str) -> anyhow::Result<()> {
         let spec = NodeSpec {
             name: name.to_owned(),
             address: self.address(name)?,
-            kind: if storage {
+            kind: if STORAGE.contains(&name) {
                 NodeKind::Storage
             } else {
                 NodeKind::Diskless
@@ -193,7 +193,12 @@ impl Cluster {
             tenant: None,
         };
         self.run(self.client.create_node(&spec))?;
-        self.write_token(MemberRole::Node, name)?;
+        self.write_token(MemberRole::Node, name).map(drop)
+    }
+
+    fn add_node(&self, name: &str) -> anyhow::Result<()> {
+        let storage = STORAGE.contains(&name);
+        self.register_node(name)?;
         if storage {
             self.create_disk(name)?;
         }
@@ -269,7 +274,7 @@ impl Cluster {
             .context("the cluster runs on loopback, not on simulated machines")
     }
 
-    fn address(&self, daemon: &str) -> anyhow::Result<String> {
+    pub(super) fn address(&self, daemon: &str) -> anyhow::Result<String> {
         self.network()?.address(&machine_of(daemon))
     }
 

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use super::Setup;
+use crate::network::Tap;
 
 /// The kernel from Debian 12's `user-mode-linux` package.
 const PACKAGED: &str = "/usr/bin/linux.uml";
@@ -31,6 +32,8 @@ pub(super) struct Boot<'a> {
     pub(super) build: &'a Path,
     /// The kernel, memory, disks and shared directories.
     pub(super) setup: &'a Setup,
+    /// The VM's port, if it is on a network.
+    pub(super) tap: Option<&'a Tap>,
 }
 
 fn user_mode(command: &mut Command, kernel: &Path, boot: &Boot<'_>) {
@@ -56,6 +59,12 @@ fn user_mode(command: &mut Command, kernel: &Path, boot: &Boot<'_>) {
         ]);
     for (number, disk) in boot.setup.disks.iter().enumerate() {
         command.arg(format!("ubd{number}={}", disk.display()));
+    }
+    if let Some(Tap { interface, index, .. }) = boot.tap {
+        // Without `gro`, the driver drops segments that exceed the MTU, which the bridge does not split.
+        command.arg(format!(
+            "vec0:transport=tap,ifname={interface},gro=1,mac=02:00:00:00:00:{index:02x}"
+        ));
     }
 }
 
@@ -154,8 +163,8 @@ fn patch_for_amx(kernel: &Path, root: &Path) -> anyhow::Result<PathBuf> {
 pub enum Kernel {
     /// Linux 6.1 from the `user-mode-linux` package, with nbd and device-mapper as modules.
     Packaged,
-    /// A kernel produced by `tests/kernels/build`, identified by its name there. `uml-6.12` also has ublk and
-    /// nvme-tcp, all built in. `stock-6.12` is Debian's stock kernel, which runs in qemu.
+    /// A kernel produced by `tests/kernels/build`, identified by its name there. `uml-6.12` also has ublk,
+    /// NVMe and NFS 4.2, all built in. `stock-6.12` is Debian's stock kernel, which runs in qemu.
     Built(String),
 }
 
@@ -168,10 +177,15 @@ impl Kernel {
         }
     }
 
+    /// The user-mode kernel with every driver in `tests/kernels/uml.config`.
+    pub fn complete() -> Self {
+        Self::Built("uml-6.12".to_owned())
+    }
+
     /// A kernel that supports ublk.
     pub fn with_ublk() -> Self {
         match Self::chosen() {
-            Self::Packaged => Self::Built("uml-6.12".to_owned()),
+            Self::Packaged => Self::complete(),
             built @ Self::Built(_) => built,
         }
     }
@@ -204,6 +218,12 @@ impl Kernel {
         let mut command = Command::new("setpriv");
         // Use SIGTERM: the kernel's helper processes exit with it only if it can terminate them itself.
         command.args(["--pdeathsig", "TERM", "--"]);
+        if let Some(tap) = boot.tap {
+            anyhow::ensure!(self.stock().is_none(), "only user-mode Linux can join a network");
+            command
+                .arg("nsenter")
+                .arg(format!("--net={}", tap.namespace.display()));
+        }
         match self.stock() {
             Some(stock) => emulated(&mut command, &stock, boot),
             None => user_mode(&mut command, &patch_for_amx(&self.file(), boot.root)?, boot),

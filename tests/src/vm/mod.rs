@@ -10,7 +10,7 @@
 //! Guarantees: every operation has a timeout. The VM is killed when it is dropped, or when the thread that
 //! started it exits for any reason. Data still in its memory is then lost, as in a power failure.
 //!
-//! [`inside()`] runs the body of a test in a VM.
+//! [`inside()`] runs the body of a test in a VM. [`Vm::start_on`] connects VMs to a [`Network`].
 
 pub mod cost;
 mod inside;
@@ -28,7 +28,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::leftovers;
+use crate::network::{Network, Tap};
+use crate::{leftovers, process};
 
 pub use inside::{EVERY_STEP, SNAPSHOTS, inside, inside_with_shares};
 pub use kernel::Kernel;
@@ -116,6 +117,13 @@ pub fn missing() -> Option<String> {
     Kernel::chosen().missing()
 }
 
+/// What the host lacks to run VMs with this kernel on a network; `None` if nothing is missing.
+pub fn missing_network(kernel: &Kernel) -> Option<String> {
+    const TUN: &str = "/dev/net/tun";
+    let tun = || File::open(TUN).is_err().then(|| TUN.to_owned());
+    kernel.missing().or_else(Network::missing).or_else(tun)
+}
+
 /// Creates a sparse disk image of `bytes` bytes.
 pub fn disk(path: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
     let file = File::create(path).with_context(|| format!("creating {}", path.display()))?;
@@ -124,23 +132,38 @@ pub fn disk(path: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
 }
 
 /// Keeps a VM's processes on one CPU. Each system call of the guest switches between two of them, which is much
-/// slower across CPUs. Tests that run at the same time take different CPUs.
-fn pin_to_one_cpu(pid: i32) -> anyhow::Result<()> {
+/// slower across CPUs. Tests that run at the same time take different CPUs, and so do VMs with different offsets.
+fn pin_to_one_cpu(pid: i32, offset: usize) -> anyhow::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").map_or(Ok(0), |slot| slot.parse())?;
+    let slot: usize = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").map_or(Ok(0), |slot| slot.parse())?;
     let allowed = sched_getaffinity(None)?;
     let mut cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).cycle();
     let mut one = CpuSet::new();
-    one.set(cpus.nth(slot).context("no CPU is available")?);
+    one.set(cpus.nth(slot + offset).context("no CPU is available")?);
     sched_setaffinity(Pid::from_raw(pid), &one).context("pinning the virtual machine")
 }
 
 impl Vm {
     /// Boots a VM and waits until it is ready.
     pub fn start(setup: &Setup) -> anyhow::Result<Self> {
+        Self::start_with(setup, None)
+    }
+
+    /// Boots a VM as the machine `name` of a network. Its interface is `vec0`. A VM that boots under an earlier
+    /// VM's name gets the same address.
+    pub fn start_on(network: &Network, name: &str, setup: &Setup) -> anyhow::Result<Self> {
+        let mut vm = Self::start_with(setup, Some(&network.tap(name)?))?;
+        let address = network.address(name)?;
+        vm.run(&format!(
+            "hostname {name} && ip address add {address}/24 dev vec0 && ip link set vec0 up"
+        ))?;
+        Ok(vm)
+    }
+
+    fn start_with(setup: &Setup, tap: Option<&Tap>) -> anyhow::Result<Self> {
         leftovers::sweep();
         let root = leftovers::new_root()?;
-        match Self::boot(root.clone(), setup) {
+        match Self::boot(root.clone(), setup, tap) {
             Ok(vm) => Ok(vm),
             Err(error) => {
                 leftovers::remove(&root);
@@ -149,7 +172,7 @@ impl Vm {
         }
     }
 
-    fn boot(root: PathBuf, setup: &Setup) -> anyhow::Result<Self> {
+    fn boot(root: PathBuf, setup: &Setup, tap: Option<&Tap>) -> anyhow::Result<Self> {
         ensure!(setup.disks.len() <= MAX_DISKS, "more than {MAX_DISKS} disks");
         let jobs = root.join("jobs");
         fs::create_dir(&jobs)?;
@@ -171,6 +194,7 @@ impl Vm {
             jobs: &jobs,
             build: &build_dir()?,
             setup,
+            tap,
         })?;
         command
             .stdin(Stdio::from(std::os::fd::OwnedFd::from(vm_console)))
@@ -185,7 +209,7 @@ impl Vm {
             jobs: 0,
             slowness: setup.kernel.slowness(),
         };
-        pin_to_one_cpu(vm.pid())?;
+        pin_to_one_cpu(vm.pid(), tap.map_or(0, |tap| tap.index))?;
         let start = Instant::now();
         while !vm.root.join("jobs/ready").exists() {
             if start.elapsed() > BOOT_TIMEOUT || !vm.is_running()? {
@@ -300,6 +324,16 @@ impl Vm {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Stops the VM's kernel. Its clock keeps running, and frames for it queue up in its port.
+    pub fn freeze(&self) -> anyhow::Result<()> {
+        process::pause(self.pid(), &self.root)
+    }
+
+    /// Resumes a frozen VM.
+    pub fn resume(&self) -> anyhow::Result<()> {
+        process::resume(self.pid(), &self.root)
     }
 
     /// Simulates a power failure: data that the VM has not written to its disks is lost.
