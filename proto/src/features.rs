@@ -51,6 +51,9 @@ impl Features {
     /// The satellite acts on `Engine.freeze`.
     pub const FREEZE: Self = Self(1 << 24);
 
+    /// The satellite reports `Status.gateway` and acts on `Engine.target`.
+    pub const TARGETS: Self = Self(1 << 25);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -65,6 +68,7 @@ impl Features {
             | Self::REPLICA_PROBE.0
             | Self::CHECKSUMS.0
             | Self::FREEZE.0
+            | Self::TARGETS.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );

@@ -50,6 +50,14 @@ pub mod peer {
 )]
 pub mod satellite {
     tonic::include_proto!("stor.satellite.v1");
+
+    impl std::fmt::Debug for Initiator {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("Initiator")
+                .field("name", &self.name)
+                .finish_non_exhaustive()
+        }
+    }
 }
 
 /// Enrollment of nodes and controllers in the cluster.

@@ -405,6 +405,7 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
     let format = Some(&volume.format).filter(|_| has_clients);
     let for_user = Some(volume).filter(|_| attachment.purpose == Purpose::User);
     Some(proto::Engine {
+        target: None,
         attachment: attachment.number,
         forwards: !owns,
         secondaries: if owns {
