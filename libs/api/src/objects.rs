@@ -21,6 +21,7 @@ mod remote;
 mod schedule;
 mod settings;
 mod snapshot;
+mod target;
 mod tenant;
 mod token;
 mod volume;
@@ -53,6 +54,7 @@ pub use snapshot::{
     RestoreRequest, RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart,
     SnapshotSpec, SnapshotState, SnapshotsSpec,
 };
+pub use target::{Target, TargetChange, TargetMove, TargetProtocol, TargetSecrets, TargetSpec, TargetState};
 pub use tenant::{Tenant, TenantChange, TenantSpec};
 pub use token::{Audited, Identity, NewToken, Token, TokenDetails, TokenRequest, TokenRole, TokenSpec};
 pub use volume::{

@@ -16,6 +16,7 @@ mod annotation;
 mod backup;
 mod cluster;
 mod snapshot;
+mod target;
 mod volume;
 
 pub use access::*;
@@ -23,6 +24,7 @@ pub use annotation::*;
 pub use backup::*;
 pub use cluster::*;
 pub use snapshot::*;
+pub use target::*;
 pub use volume::*;
 
 /// A request to the API whose response is an `R`.

@@ -6,8 +6,8 @@ use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
     Engine, EngineRollout, Event, IoReport, Mount, Node, NodeDetails, Orphan, Page, Pool, PoolDetails,
-    Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck, Tenant, Token,
-    TokenDetails, Tombstone, Volume, VolumeDetails,
+    Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck, Target,
+    TargetSecrets, Tenant, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
 };
 
 impl Client {
@@ -315,6 +315,22 @@ impl Client {
     /// One snapshot schedule.
     pub async fn schedule(&self, name: &str) -> Result<Schedule, Error> {
         self.get(&format!("/api/v1/schedules/{}", segment(name))).await
+    }
+
+    /// All block targets.
+    pub async fn targets(&self) -> Result<Vec<Target>, Error> {
+        self.list("/api/v1/targets", &Filter::default()).await
+    }
+
+    /// One block target.
+    pub async fn target(&self, name: &str) -> Result<Target, Error> {
+        self.get(&format!("/api/v1/targets/{}", segment(name))).await
+    }
+
+    /// The secrets of a target's initiators. Only administrators may read them.
+    pub async fn target_secrets(&self, name: &str) -> Result<TargetSecrets, Error> {
+        self.get(&format!("/api/v1/targets/{}/secrets", segment(name)))
+            .await
     }
 
     /// Like [`Client::tokens`], with the source networks of each token.
