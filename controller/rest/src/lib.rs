@@ -57,7 +57,7 @@ pub fn new_leader_proxy(cluster: Arc<Cluster>, runtime: Handle) -> LeaderProxy {
 
 /// Builds the router that handles requests on the leader.
 fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
-    let (router, _, operations) = leader_routes().into_parts();
+    let (router, _, operations) = leader_routes(None).into_parts();
     let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, operations);
     router
         .route_layer(from_fn_with_state(authorizer, authorize::check))
@@ -83,6 +83,6 @@ pub fn app(proxy: Arc<LeaderProxy>) -> Router {
 }
 
 fn entry_routes() -> Router<Arc<LeaderProxy>> {
-    let (routes, ..) = local_routes().into_parts();
+    let (routes, ..) = local_routes(None).into_parts();
     routes.route(LEADER_PATHS, any(leader_proxy::proxy_request))
 }

@@ -10,14 +10,18 @@ use crate::auth::authorize::{Operation, Requirement, TenantAccess};
 
 pub(crate) struct Routes<S> {
     router: OpenApiRouter<S>,
+    is_documented: bool,
     /// The operations that need authentication.
     operations: Vec<Operation>,
 }
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
-    pub(crate) fn new(document: OpenApi) -> Self {
+    /// Only a caller that needs the document passes one. It takes megabytes of small allocations, which the
+    /// allocator cannot return to the system.
+    pub(crate) fn new(document: Option<OpenApi>) -> Self {
         Self {
-            router: OpenApiRouter::with_openapi(document),
+            is_documented: document.is_some(),
+            router: OpenApiRouter::with_openapi(document.unwrap_or_default()),
             operations: Vec::new(),
         }
     }
@@ -46,13 +50,15 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
                     })
                 }));
         }
-        self.router = self.router.routes(handler);
-        self
+        self.public(handler)
     }
 
     /// Adds an operation that needs no authentication.
     pub(crate) fn public(mut self, handler: UtoipaMethodRouter<S>) -> Self {
         self.router = self.router.routes(handler);
+        if !self.is_documented {
+            *self.router.get_openapi_mut() = OpenApi::default();
+        }
         self
     }
 

@@ -45,7 +45,7 @@ fn error_after_a_change_reports_an_unknown_outcome() {
 
 #[test]
 fn every_route_is_in_the_document() {
-    let (leader_router, ..) = leader_routes().into_parts();
+    let (leader_router, ..) = leader_routes(None).into_parts();
     let mut served = paths(&leader_router);
     served.extend(paths(&entry_routes()));
     assert!(served.remove(LEADER_PATHS), "{served:?}");

@@ -49,31 +49,17 @@ mod volumes;
 
 use std::sync::Arc;
 
-use stor_api::objects::Plan;
 use stor_catalogue::api_token::Role::{Admin, Operator, Viewer};
-use utoipa::OpenApi;
+use utoipa::openapi::OpenApi;
 use utoipa_axum::routes;
 
 use crate::auth::authorize::TenantAccess::{NoTenants, OwnObjects};
 use crate::routes::Routes;
 use crate::server::leader_proxy::LeaderProxy;
 
-#[derive(OpenApi)]
-#[openapi(
-    components(schemas(Plan)),
-    info(
-        title = "Stor",
-        description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \
-             are idempotent by name, and every request is safe to retry. Errors are returned as \
-             application/problem+json. With `?watch=1`, any GET streams a new response whenever the result \
-             changes (server-sent events)."
-    )
-)]
-struct Document;
-
 /// Returns the routes that the leader handles, each with its minimum role and the access of tenants.
-pub(crate) fn leader_routes() -> Routes<()> {
-    Routes::new(Document::openapi())
+pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
+    Routes::new(document)
         .route(routes!(nodes::list), Viewer, OwnObjects)
         .route(routes!(nodes::create), Admin, NoTenants)
         .route(routes!(nodes::get), Viewer, OwnObjects)
@@ -204,8 +190,8 @@ pub(crate) fn leader_routes() -> Routes<()> {
 }
 
 /// Returns the routes that every controller handles locally. Their handlers check the role themselves.
-pub(crate) fn local_routes() -> Routes<Arc<LeaderProxy>> {
-    Routes::new(utoipa::openapi::OpenApi::default())
+pub(crate) fn local_routes(document: Option<OpenApi>) -> Routes<Arc<LeaderProxy>> {
+    Routes::new(document)
         .public(routes!(probes::alive))
         .public(routes!(probes::ready))
         .public(routes!(metrics::of_controller))

@@ -4,7 +4,9 @@
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use stor_api::name::MAX_NAME;
+use stor_api::objects::Plan;
 use stor_api::problem::CONTENT_TYPE;
+use utoipa::OpenApi;
 
 use super::{leader_routes, local_routes};
 use crate::auth::authorize::Operation;
@@ -28,10 +30,23 @@ const NAME_FIELDS: [&str; 10] = [
     "volume",
 ];
 
+#[derive(OpenApi)]
+#[openapi(
+    components(schemas(Plan)),
+    info(
+        title = "Stor",
+        description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \
+             are idempotent by name, and every request is safe to retry. Errors are returned as \
+             application/problem+json. With `?watch=1`, any GET streams a new response whenever the result \
+             changes (server-sent events)."
+    )
+)]
+struct Document;
+
 /// Returns the document as utoipa generates it, and the operations that need authentication.
 pub(crate) fn generated() -> (utoipa::openapi::OpenApi, Vec<Operation>) {
-    let (_, mut document, mut operations) = leader_routes().into_parts();
-    let (_, local_document, local_operations) = local_routes().into_parts();
+    let (_, mut document, mut operations) = leader_routes(Some(Document::openapi())).into_parts();
+    let (_, local_document, local_operations) = local_routes(Some(Document::openapi())).into_parts();
     document.merge(local_document);
     operations.extend(local_operations);
     (document, operations)

@@ -11,7 +11,7 @@ use crate::auth::authorize::{Authorized, Operation};
 use crate::extract::{NoParams, Params};
 use crate::response::HandlerResult;
 
-static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| super::leader_routes().into_parts().2);
+static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| super::leader_routes(None).into_parts().2);
 
 /// Show the caller's name, role and tenant, and the operations that it may call.
 #[utoipa::path(get, path = "/api/v1/own-token", operation_id = "tokens_own", tag = "tokens",
