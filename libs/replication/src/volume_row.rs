@@ -378,6 +378,14 @@ impl VolumeRow {
             .map(|(id, _)| *id)
     }
 
+    /// Iterates over the replicas on the node where the volume is attached.
+    pub fn local_replicas(&self) -> impl Iterator<Item = ReplicaId> + '_ {
+        self.replicas
+            .iter()
+            .filter(|(_, member)| Some(&member.node) == self.owner.as_ref())
+            .map(|(id, _)| *id)
+    }
+
     /// Returns whether an operator has made this stale replica the only in-sync one, and the in-sync set has not
     /// changed since. That is recorded as a join at the next membership version, which no [`Change`] produces.
     pub fn is_revived(&self, replica: ReplicaId) -> bool {

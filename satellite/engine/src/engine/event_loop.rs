@@ -10,7 +10,6 @@ use stor_replication::body::Body;
 use stor_replication::engine::{Command, Engine, Event, IoError, Start, State};
 use stor_replication::ids::ReplicaId;
 use stor_replication::time::Time;
-use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::Kind;
 use stor_satellite_control::engine_control::{Config, FromEngine, ToEngine};
 use stor_satellite_control::inherited_client;
@@ -102,7 +101,7 @@ impl EventLoop {
         let engine = if config.forwards {
             Role::Secondary(Box::new(Forwarder::new(now(), row, config.session)))
         } else {
-            let local = local_replica(&row);
+            let local = row.local_replicas().next();
             let start = Start {
                 row,
                 inherited_client: inherited_client_alive,
@@ -367,13 +366,6 @@ impl EventLoop {
             ToEngine::HandOver => self.begin_handover(),
         }
     }
-}
-
-/// Returns the replica on the engine's own node, if there is one.
-pub(super) fn local_replica(row: &VolumeRow) -> Option<ReplicaId> {
-    let mut replicas = row.replicas.iter();
-    let own = replicas.find(|(_, member)| Some(&member.node) == row.owner.as_ref());
-    own.map(|(replica, _)| *replica)
 }
 
 pub(super) fn now() -> Time {

@@ -35,8 +35,7 @@ impl EventLoop {
 
     /// Returns `None` if the replica is on another node, or this node's satellite does not listen on its socket.
     fn connect_local(&mut self, replica: ReplicaId, link: LinkId) -> Option<Fd> {
-        let row = self.engine.row();
-        if row.owner.as_ref() != Some(&row.replicas.get(&replica)?.node) {
+        if !self.engine.row().local_replicas().any(|local| local == replica) {
             return None;
         }
         self.reactor

@@ -431,10 +431,10 @@ impl<P: Payload> Engine<P> {
         let before: BTreeSet<ReplicaId> = self.row.in_sync().collect();
         let config_changed = row.view.config != self.row.view.config;
         let grows = row.size > self.row.size;
-        let added_here = row.replicas.iter().find(|(replica, member)| {
-            Some(&member.node) == row.owner.as_ref() && !self.row.replicas.contains_key(replica)
-        });
-        self.local = added_here.map(|(replica, _)| *replica).or(self.local);
+        let added_here = row
+            .local_replicas()
+            .find(|replica| !self.row.replicas.contains_key(replica));
+        self.local = added_here.or(self.local);
         self.readmit_for_move(now, &row);
         self.row = row;
         self.needs_advance = true;

@@ -51,7 +51,7 @@ impl EventLoop {
             row: config.row.clone(),
             // The clients hold acknowledgements from the previous primary.
             inherited_client: true,
-            local: crate::engine::event_loop::local_replica(&config.row),
+            local: config.row.local_replicas().next(),
         };
         let engine = Role::Primary(Box::new(Engine::new(now(), start)));
         let previous = std::mem::replace(&mut self.engine, engine);
