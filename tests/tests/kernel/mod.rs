@@ -12,6 +12,7 @@ mod machine;
 mod nbd;
 mod pods;
 mod power;
+mod targets;
 mod thin;
 mod thin_adopt;
 mod thin_backup;

@@ -1,0 +1,179 @@
+//! Changes of the gateway under load.
+
+use anyhow::{Context as _, ensure};
+use stor_tests::cluster::{STORAGE, machine_of};
+use stor_tests::network::{Cut, Traffic};
+use stor_tests::process;
+use stor_tests::vm::Kernel;
+use stor_tests::volume::Volume;
+
+use super::initiator::{PROTOCOLS, Protocol};
+use super::load::{Load, Written};
+use super::rig::{self, COMMON_REPLICA, GATEWAYS, Rig};
+
+/// An event that takes both targets from the first gateway to the second, and leaves the first as the standby.
+type Event = fn(&mut Rig<'_>, &str, &str) -> anyhow::Result<[Written; 2]>;
+
+fn planned_move(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let load = Load::start(rig)?;
+    for Protocol { name, .. } in PROTOCOLS {
+        rig.storctl(&format!("target move {name} --to {to}"))?;
+    }
+    rig.wait_standby(from)?;
+    load.verify(rig)
+}
+
+/// The gateway then boots with a stored desired state that still has the targets.
+fn power_cut(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let load = Load::start(rig)?;
+    rig.cut_power(from)?;
+    rig.wait_serving(to)?;
+    let written = load.verify(rig)?;
+    let load = Load::start(rig)?;
+    rig.boot(from)?;
+    rig.wait_standby(from)?;
+    load.verify(rig)?;
+    Ok(written)
+}
+
+/// Stands for the death of a gateway that holds a replica.
+fn power_cut_with_replica(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let replica = rig
+        .cluster
+        .pid(COMMON_REPLICA)
+        .context("the storage node is not running")?;
+    let load = Load::start(rig)?;
+    rig.cut_power(from)?;
+    process::pause(replica, &rig.cluster.dir())?;
+    rig.wait_serving(to)?;
+    let written = load.verify(rig)?;
+    process::resume(replica, &rig.cluster.dir())?;
+    rig.boot(from)?;
+    rig.wait_standby(from)?;
+    Ok(written)
+}
+
+/// The kernel and the engines keep running, so the initiators could receive the errors of a fenced device.
+fn dead_agent(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let load = Load::start(rig)?;
+    rig.stop_agent(from, "KILL")?;
+    rig.wait_serving(to)?;
+    for protocol in PROTOCOLS {
+        rig.wait_for(
+            from,
+            &format!("! ip address | grep -F {}/", rig.address(protocol)?),
+        )?;
+    }
+    let written = load.verify(rig)?;
+    rig.start_agent(from)?;
+    rig.wait_standby(from)?;
+    Ok(written)
+}
+
+/// The gateway freezes with writes in its engines, and resumes after their blocks have been overwritten.
+fn frozen_gateway(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let network = rig.cluster.network()?;
+    let old = Load::start(rig)?;
+    let cut = network.cut(
+        STORAGE
+            .map(|node| Cut::between(from, &machine_of(node), Traffic::Data))
+            .into(),
+    )?;
+    rig.wait_for(
+        from,
+        "awk '$2 { busy++ } END { exit busy != 2 }' /sys/block/{ublkb,nbd}*/inflight",
+    )?;
+    rig.vm(from)?.freeze()?;
+    network.heal(cut)?;
+    rig.wait_serving(to)?;
+    let written = old.verify(rig)?;
+
+    let new = Load::start(rig)?;
+    new.wait_past(rig, written[0].bytes.max(written[1].bytes))?;
+    rig.vm(from)?.resume()?;
+    rig.wait_standby(from)?;
+    new.verify(rig)?;
+    Ok(written)
+}
+
+fn restart_agent(rig: &mut Rig<'_>, gateway: &str) -> anyhow::Result<()> {
+    let load = Load::start(rig)?;
+    for signal in ["TERM", "KILL"] {
+        rig.stop_agent(gateway, signal)?;
+        rig.start_agent(gateway)?;
+        // This command waits for the new agent to apply it.
+        for Protocol { name, initiator, .. } in PROTOCOLS {
+            let change = if signal == "TERM" { "allow" } else { "disallow" };
+            rig.storctl(&format!("target set {name} --{change} {initiator}2"))?;
+        }
+        rig.wait_serving(gateway)?;
+    }
+    load.verify(rig).map(drop)
+}
+
+/// Runs each event `rounds` times, and prints a table of the longest writes.
+fn run_events(rig: &mut Rig<'_>, rounds: usize, events: &[(&str, Event)]) -> anyhow::Result<()> {
+    let [mut from, mut to] = GATEWAYS;
+    println!("\n| event | iSCSI pause, s | NVMe/TCP pause, s |\n|---|--:|--:|");
+    for (name, event) in events {
+        let mut pauses = [Vec::new(), Vec::new()];
+        for _ in 0..rounds {
+            let written = event(rig, from, to).with_context(|| format!("{name}, from {from} to {to}"))?;
+            for (pauses, written) in pauses.iter_mut().zip(written) {
+                pauses.push(format!("{:.1}", written.longest_write.as_secs_f64()));
+            }
+            rig.wait_serving(to)?;
+            for protocol in PROTOCOLS {
+                Volume::of(rig.cluster, protocol.name).wait_in_sync()?;
+            }
+            (from, to) = (to, from);
+        }
+        println!(
+            "| {name} | {} |",
+            pauses.map(|pauses| pauses.join(", ")).join(" | ")
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Result<()> {
+    rig::with(Kernel::complete(), |rig| {
+        rig.create_targets()?;
+        rig.connect()?;
+        restart_agent(rig, "g1").context("agent restart")?;
+        // The freeze is last, so that a stale write to a single replica would remain for the comparison.
+        let events: [(_, Event); 4] = [
+            ("planned move", planned_move),
+            ("power cut", power_cut),
+            ("dead agent", dead_agent),
+            ("frozen gateway", frozen_gateway),
+        ];
+        run_events(rig, 1, &events)?;
+        let log = rig.storctl("event list --limit 0 -o json")?;
+        ensure!(
+            log.contains("target-failed-over"),
+            "no event reports a failover: {log}"
+        );
+        rig.delete_targets()?;
+        let identical =
+            |protocol: &Protocol| Volume::of(rig.cluster, protocol.name).check_replicas_identical();
+        PROTOCOLS.iter().try_for_each(identical)
+    })
+}
+
+#[test]
+#[ignore = "a benchmark, which bench/targets runs"]
+fn pauses() -> anyhow::Result<()> {
+    let rounds = std::env::var("STOR_FAILOVERS").map_or(Ok(1), |rounds| rounds.parse())?;
+    rig::with(Kernel::complete(), |rig| {
+        rig.create_targets()?;
+        rig.connect()?;
+        let events: [(_, Event); 3] = [
+            ("planned move", planned_move),
+            ("power cut", power_cut),
+            ("power cut, with a replica", power_cut_with_replica),
+        ];
+        run_events(rig, rounds, &events)
+    })
+}

@@ -1,0 +1,9 @@
+//! Block targets, with gateways and kernel initiators in virtual machines.
+
+mod by_hand;
+mod conformance;
+mod failover;
+mod initiator;
+mod lifecycle;
+mod load;
+mod rig;
