@@ -1,4 +1,4 @@
-# Pushes the image and the chart of a GitHub release to a registry, when its draft is published.
+# Pushes the images and the chart of a GitHub release to a registry, when its draft is published.
 name: Publish
 
 on:
@@ -36,14 +36,16 @@ jobs:
         run: |
           docker login "${REGISTRY%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_PASSWORD"
           helm registry login "${REGISTRY%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_PASSWORD"
-      - name: Push the image and the chart
+      - name: Push the images and the chart
         run: |
           version=${GITHUB_REF_NAME#v}
-          image=$REGISTRY/stor:$version
-          for architecture in amd64 arm64; do
-            docker load --input "dist/stor-image-$version-$architecture.tar.gz"
-            docker tag "stor:$version" "$image-$architecture"
-            docker push "$image-$architecture"
+          for name in stor stor-nfs; do
+            image=$REGISTRY/$name:$version
+            for architecture in amd64 arm64; do
+              docker load --input "dist/$name-image-$version-$architecture.tar.gz"
+              docker tag "$name:$version" "$image-$architecture"
+              docker push "$image-$architecture"
+            done
+            docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
           done
-          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
           helm push "dist/stor-$version.tgz" "oci://$REGISTRY/charts"
