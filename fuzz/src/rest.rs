@@ -25,6 +25,8 @@ pub(crate) fn bodies(input: &[u8]) {
     body::<objects::ReplicaSpec>(input);
     body::<objects::ScrubSpec>(input);
     body::<objects::OrphanRemoval>(input);
+    body::<objects::TargetSpec>(input);
+    body::<objects::TargetChange>(input);
     body::<objects::TenantSpec>(input);
     body::<objects::TenantChange>(input);
     body::<objects::TokenSpec>(input);

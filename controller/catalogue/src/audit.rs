@@ -171,6 +171,8 @@ impl Subject {
             Action::DeleteAnnotation(DeleteAnnotation { kind, name, .. }) => {
                 Some(Self::Name(kind.object(name).name))
             }
+            Action::ChangeTarget(args) => named(&args.spec.name, String::new()),
+            Action::MoveTarget(args) => named(&args.name, format!(" to {}", args.to)),
             Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),
             _ => None,
         }

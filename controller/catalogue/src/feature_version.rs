@@ -12,7 +12,7 @@ use crate::command::{
 };
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = FREEZE;
+pub const NEWEST: u32 = TARGETS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -81,6 +81,9 @@ pub const FREEZE: u32 = 14;
 /// A class can have data locality.
 pub const LOCALITY: u32 = 14;
 
+/// A volume can be exported as a block target.
+pub const TARGETS: u32 = 15;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -135,6 +138,11 @@ impl Action {
             | Self::RollBackEngines(_)
             | Self::AbortEngineUpgrade(_)
             | Self::AdvanceEngineRollout(_) => ENGINE_ROLLOUTS,
+            Self::CreateTarget(_)
+            | Self::ChangeTarget(_)
+            | Self::MoveTarget(_)
+            | Self::AdvanceTarget(_)
+            | Self::DeleteTarget(_) => TARGETS,
             Self::ReplicaSlow(_) => SLOW_REPLICAS,
             Self::ExpireNode(_) => NODE_EXPIRY,
             Self::SetAnnotation(_) | Self::DeleteAnnotation(_) => ANNOTATIONS,

@@ -27,6 +27,7 @@ pub mod scrub;
 pub mod snapshot;
 pub mod source_network;
 mod sql;
+pub mod target;
 pub mod tenant;
 #[cfg(test)]
 mod tests;

@@ -73,6 +73,8 @@ pub enum Kind {
     Annotation,
     /// A source network of an API token.
     Network,
+    /// A volume's export over iSCSI or NVMe/TCP.
+    Target,
 }
 
 impl Kind {
@@ -97,6 +99,7 @@ impl Kind {
             Self::BackupJob => "backup job",
             Self::Annotation => "annotation",
             Self::Network => "network",
+            Self::Target => "target",
         }
     }
 }

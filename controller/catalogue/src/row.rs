@@ -179,6 +179,8 @@ pub struct Volume {
     pub deletion_deferred: bool,
     /// The volume can be neither deleted nor rolled back.
     pub protected: bool,
+    /// The target that exports the volume. Only its commands attach and detach the volume for users.
+    pub target: Option<String>,
     /// Sector size and encryption.
     pub format: crate::command::VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.

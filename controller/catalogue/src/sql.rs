@@ -300,6 +300,7 @@ statements! {
         CROSS JOIN snapshot_copies c ON c.snapshot = k.snapshot AND c.replica = k.replica \
         CROSS JOIN snapshots n ON n.id = k.snapshot WHERE k.volume = v.id AND c.phase = 'ready') AS snapshot_checks, \
         v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
+        (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
@@ -711,6 +712,11 @@ statements! {
     DELETE_ANNOTATION = "DELETE FROM annotations WHERE kind = ? AND name = ?";
     VOLUME_TENANT = "SELECT tenant FROM volumes WHERE name = ?";
     SNAPSHOT_TENANT = "SELECT tenant FROM snapshots WHERE volume_name = ? AND name = ? ORDER BY queued DESC LIMIT 1";
+
+    TARGETS = "SELECT target FROM targets ORDER BY name";
+    TARGET = "SELECT target FROM targets WHERE name = ?";
+    SET_TARGET = "INSERT INTO targets VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET target = excluded.target";
+    DELETE_TARGET = "DELETE FROM targets WHERE name = ?";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";
     COUNT_REPLICAS = "SELECT COUNT(*) FROM replicas";

@@ -17,4 +17,5 @@ pub mod recovery;
 mod samples;
 pub mod schedule;
 pub mod status;
+pub mod target;
 pub mod wait_clock;

@@ -30,13 +30,7 @@ pub fn of(volume: &Volume, node: &str, observed: &Observations) -> Option<Offlin
     let is_disconnected = (row.owner.as_ref())
         .and_then(|owner| observed.engine(owner, row.volume, row.view.epoch.0))
         .is_some_and(|engine| engine.disconnected_secondaries.contains(&attachment.number));
-    let witnesses = row
-        .in_sync()
-        .filter_map(|id| observed.replica(&row.replicas.get(&id)?.node, row.volume, id));
-    let activity = witnesses
-        .map(stor_proto::satellite::ReplicaStatus::engine_activity)
-        .max()?;
-    Some(match activity {
+    Some(match engine_activity(volume, observed)? {
         _ if is_disconnected => OfflineUse::Unused,
         EngineActivity::Unspecified => return None,
         EngineActivity::Silent => OfflineUse::Unused,
@@ -44,6 +38,15 @@ pub fn of(volume: &Volume, node: &str, observed: &Observations) -> Option<Offlin
         EngineActivity::Writing if is_primary => OfflineUse::Writing,
         EngineActivity::Running | EngineActivity::Writing => OfflineUse::Running,
     })
+}
+
+/// The most that any online, in-sync replica has lately received from an engine.
+pub(crate) fn engine_activity(volume: &Volume, observed: &Observations) -> Option<EngineActivity> {
+    let row = &volume.row;
+    row.in_sync()
+        .filter_map(|id| observed.replica(&row.replicas.get(&id)?.node, row.volume, id))
+        .map(stor_proto::satellite::ReplicaStatus::engine_activity)
+        .max()
 }
 
 /// The attached nodes with one of the given uses.

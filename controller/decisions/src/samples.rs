@@ -31,6 +31,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         unformatted: false,
         deletion_deferred: false,
         protected: false,
+        target: None,
         has_import: false,
         rolling_back: false,
         properties: BTreeMap::new(),

@@ -148,6 +148,7 @@ impl Failure {
             | Kind::Schedule
             | Kind::Controller
             | Kind::Remote
+            | Kind::Target
             | Kind::Backup
             | Kind::Token => {
                 format!("run `storctl {} list` to see what exists", kind.word())
@@ -374,6 +375,7 @@ impl From<Rejected> for Failure {
                 | Kind::BackupJob
                 | Kind::Transfer
                 | Kind::Tenant
+                | Kind::Target
                 | Kind::Class
                 | Kind::Volume
                 | Kind::Snapshot
@@ -411,6 +413,7 @@ impl From<Rejected> for Failure {
                     | Kind::Backup
                     | Kind::Annotation
                     | Kind::Network
+                    | Kind::Target
                     | Kind::BackupJob
                     | Kind::Transfer
                     | Kind::Attachment

@@ -55,7 +55,7 @@ const TRANSFERS: [&str; 4] = [
 /// create.
 fn plausible_values(field: &str) -> &'static [&'static str] {
     match field {
-        "node" => &["s1", "s2", "k1", "s3"],
+        "node" => &["s1", "s2", "k1", "s3", "g1"],
         "volume" => &["db1", "db1", "db2"],
         "pool" => &["sp01", "sp01", "sp02"],
         "class" => &["gold", "silver"],
@@ -64,7 +64,7 @@ fn plausible_values(field: &str) -> &'static [&'static str] {
         "kind" => &["volume", "class", "cluster", "pool"],
         "revision" => &["0"],
         "url" => &["file:///backups"],
-        "schedule" => &["gold", "db1"],
+        "schedule" | "target" => &["gold", "db1"],
         "cron" => &["0 2 1 1 *", "0 2 30 2 *"],
         "name" => &["s3", "k2", "db1", "db2", "db3", "sp01", "sp02", "gold", "silver"],
         "id" => &TRANSFERS,
@@ -366,8 +366,8 @@ impl RequestGenerator {
     }
 }
 
-/// A cluster with objects for requests to refer to: the attached volume db1, a class, a remote, and three nodes with
-/// satellites.
+/// A cluster with objects for requests to refer to: the attached volume db1, a class, a remote, a target, and
+/// four nodes with satellites.
 struct PopulatedCluster {
     _root: tempfile::TempDir,
     controllers: Vec<Controller>,
@@ -385,6 +385,9 @@ async fn populated_cluster() -> PopulatedCluster {
     let remote = serde_json::from_str(r#"{"name":"gold","url":"file:///backups"}"#).unwrap();
     client.create_volume(&spec("db1")).await.unwrap();
     client.create_remote(&remote).await.unwrap();
+    satellites.push(crate::targets::gateway(&controllers, "g1").await);
+    crate::targets::create(&client, "gold", &["g1"]).await;
+    crate::targets::served_by(&client, "gold", "g1").await;
     client.attach("db1", &on("k1")).await.unwrap();
     until("the attached volume is healthy", async || {
         client.volume("db1").await.unwrap().state == VolumeState::Healthy

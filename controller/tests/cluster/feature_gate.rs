@@ -4,7 +4,9 @@ use std::mem::discriminant;
 use std::path::Path;
 use std::sync::Arc;
 
-use stor_catalogue::command::{CancelResize, DeleteVolume, DeleteVolumeAndSnapshots, ProtectVolume};
+use stor_catalogue::command::{
+    CancelResize, DeleteTarget, DeleteVolume, DeleteVolumeAndSnapshots, ProtectVolume,
+};
 use stor_catalogue::feature_version::NEWEST;
 use stor_catalogue::{Action, Command};
 use stor_cluster::cluster::Cluster;
@@ -51,6 +53,11 @@ fn unreleased() -> Vec<Action> {
             expect,
             absent,
             force,
+        })),
+        Action::DeleteRemote(remote) => Some(Action::DeleteTarget(DeleteTarget {
+            name: remote.name,
+            expect: None,
+            force: false,
         })),
         _ => None,
     };

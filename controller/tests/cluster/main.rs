@@ -34,6 +34,7 @@ mod schedules;
 mod scrubs;
 mod sessions;
 mod source_networks;
+mod targets;
 mod tenant_isolation;
 mod tenants;
 mod transports;

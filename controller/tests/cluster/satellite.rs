@@ -9,10 +9,11 @@ use std::time::Duration;
 use stor_pki::{Connector, Role, Trust};
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use stor_proto::satellite::{
-    ChangeView, ChangedBlocks, CheckRequest, CheckResponse, Desired, Detach, Disk, DiskIdentity, EngineState,
-    EngineStatus, FromController, FromSatellite, Hello, Orphan, PoolStatus, ProbeResponse, ReplicaState,
-    ReplicaStatus, Reply, Request, SnapshotReplicaStatus, Status, Stored, TransportProbe, TrustUpdate,
-    change_view, from_controller, from_satellite, request,
+    ChangeView, ChangedBlocks, CheckRequest, CheckResponse, Desired, Detach, Disk, DiskIdentity,
+    EngineActivity, EngineState, EngineStatus, FromController, FromSatellite, GatewayStatus, Hello, Orphan,
+    PoolStatus, ProbeResponse, ReplicaState, ReplicaStatus, Reply, Request, SnapshotReplicaStatus, Status,
+    Stored, TargetState, TargetStatus, TransportProbe, TrustUpdate, change_view, from_controller,
+    from_satellite, request,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -70,6 +71,12 @@ pub(crate) struct FakeState {
     pub(crate) frozen: bool,
     /// End the session and do not reconnect.
     pub(crate) offline: bool,
+    /// The protocols and networks to report.
+    pub(crate) gateway: Option<GatewayStatus>,
+    /// If not empty, every target fails with this error.
+    pub(crate) target_error: String,
+    /// What the replicas hear from engines.
+    pub(crate) engine_activity: EngineActivity,
     requests: Vec<(request::Kind, oneshot::Sender<Reply>)>,
 }
 
@@ -335,6 +342,7 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
         timeline: desired.timeline.clone(),
         searched: desired.keep && !fake.scan_incomplete,
         revoked: fake.revoked.clone(),
+        gateway: fake.gateway.clone(),
         ublk_exhausted: fake.ublk_exhausted,
         ..Status::default()
     };
@@ -372,6 +380,7 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
             replica: replica.replica,
             state: state.into(),
             allocated_bytes: 4096,
+            engine_activity: fake.engine_activity.into(),
             stored_epoch: fake.stored_epoch,
             stored: desired.keep.then(|| Stored {
                 format: None,
@@ -397,6 +406,15 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
             epoch: volume.epoch,
             state: state.into(),
             nbd_uri: format!("nbd+unix:///{}?socket=/run/{}", volume.name, volume.name),
+            target: engine.target.as_ref().map(|target| TargetStatus {
+                revision: target.revision,
+                state: if fake.target_error.is_empty() {
+                    TargetState::Serving.into()
+                } else {
+                    TargetState::Failed.into()
+                },
+                error: fake.target_error.clone(),
+            }),
             secondaries_revision: volume.revision,
             ..EngineStatus::default()
         });

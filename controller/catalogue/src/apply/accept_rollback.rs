@@ -5,6 +5,7 @@ use stor_replication::volume_row::{EjectReason, Rejection, SyncState};
 
 use super::protection::ensure_unprotected;
 use super::replica::ensure_available;
+use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume::ensure_unused;
 use super::{Apply, ApplyResult, Severity, expect_revision};
@@ -23,6 +24,7 @@ impl Apply<'_> {
         self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
         ensure_unprotected(&volume)?;
+        ensure_not_exported(&volume)?;
         let is_stale = !volume.row.in_sync().any(|member| member == replica);
         if is_stale && self.feature_version >= DATA_GUARDS {
             // A maintenance engine is preempted: it would wait for the lost replicas for ever.

@@ -1,15 +1,16 @@
 //! Attaching and detaching a volume on request of a user or the reconciler.
 
-use stor_replication::ids::{Epoch, Milestone, VolumeId};
+use stor_replication::ids::{Epoch, Milestone};
 use stor_replication::volume_row::{Change, VolumeRow, decide};
 
 use super::deferred_delete::ensure_not_deleted;
 use super::multi_attach::still_detaching;
 use super::node::count;
+use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume_settings::initializes;
 use super::{Apply, ApplyResult, Severity};
-use crate::command::{Attach, Purpose};
+use crate::command::{Attach, Detach, Purpose};
 use crate::feature_version::DATA_GUARDS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
@@ -17,8 +18,27 @@ use crate::row::{Attachment, Volume, VolumePhase};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn attach(&mut self, attach: &Attach) -> ApplyResult {
+    pub(super) async fn request_attach(&mut self, attach: &Attach) -> ApplyResult {
         let volume = self.require_verified(attach.volume).await?;
+        if attach.purpose == Purpose::User {
+            ensure_not_exported(&volume)?;
+        }
+        self.attach(volume, attach).await
+    }
+
+    pub(super) async fn request_detach(&mut self, detach: &Detach) -> ApplyResult {
+        let volume = self.require_verified(detach.volume).await?;
+        if volume
+            .attachment
+            .as_ref()
+            .is_some_and(|one| one.purpose == Purpose::User)
+        {
+            ensure_not_exported(&volume)?;
+        }
+        self.detach(volume, detach.expect, detach.force).await
+    }
+
+    pub(super) async fn attach(&mut self, volume: Volume, attach: &Attach) -> ApplyResult {
         let object = Object::new(Kind::Volume, &volume.name);
         if attach.purpose == Purpose::User {
             ensure_not_deleted(&volume)?;
@@ -127,8 +147,8 @@ impl Apply<'_> {
         Err(Rejected::Quota { object, reason }.into())
     }
 
-    pub(super) async fn detach(&mut self, id: VolumeId, expect: Epoch, force: bool) -> ApplyResult {
-        let volume = self.require_verified(id).await?;
+    pub(super) async fn detach(&mut self, volume: Volume, expect: Epoch, force: bool) -> ApplyResult {
+        let id = volume.row.volume;
         if volume.row.owner.is_none() {
             return Ok(Outcome::Unchanged);
         }
@@ -173,6 +193,7 @@ impl Apply<'_> {
         let (name, node) = (&volume.name, &attach.node);
         let object = Object::new(Kind::Attachment, format!("of volume {name} on {node}"));
         self.require_feature_version(DATA_GUARDS, &object)?;
+        ensure_not_exported(&volume)?;
         let Some(current) = volume.user_attachment(node).filter(|current| current.detaching) else {
             return Ok(Outcome::Unchanged);
         };

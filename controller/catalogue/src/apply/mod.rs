@@ -40,6 +40,8 @@ mod snapshot_check;
 mod snapshot_freeze;
 mod snapshot_replica;
 mod snapshot_restore;
+mod target;
+mod target_gateway;
 mod tenant;
 mod tombstone;
 mod transfer;
@@ -300,8 +302,8 @@ impl Apply<'_> {
                 Box::pin(self.pool_repaired(&args.node, &args.pool, &args.description, &args.found))
             }
             Action::ChangeView(args) => Box::pin(self.change_view(args.volume, &args.change, &args.caller)),
-            Action::Attach(attach) => Box::pin(self.attach(attach)),
-            Action::Detach(args) => Box::pin(self.detach(args.volume, args.expect, args.force)),
+            Action::Attach(attach) => Box::pin(self.request_attach(attach)),
+            Action::Detach(args) => Box::pin(self.request_detach(args)),
             Action::WithdrawDetach(attach) => Box::pin(self.withdraw_detach(attach)),
             Action::ChangeSecondary(args) => {
                 Box::pin(self.change_secondary(args.volume, &args.node, args.number, args.change))
@@ -395,6 +397,11 @@ impl Apply<'_> {
             Action::AcceptLostSectors(args) => Box::pin(self.start_scrub(args, true)),
             Action::EndScrub(args) => Box::pin(self.end_scrub(&args.volume, args.run, args.overdue)),
             Action::AcknowledgeScrub { volume } => Box::pin(self.acknowledge_scrub(volume)),
+            Action::CreateTarget(spec) => Box::pin(self.create_target(spec)),
+            Action::ChangeTarget(args) => Box::pin(self.change_target(args)),
+            Action::MoveTarget(args) => Box::pin(self.move_target(args)),
+            Action::AdvanceTarget(args) => Box::pin(self.advance_target(args)),
+            Action::DeleteTarget(args) => Box::pin(self.delete_target(args)),
             Action::GrowVolume(args) => Box::pin(self.grow_volume(args.volume, args.size, args.expect)),
         }
     }

@@ -114,7 +114,7 @@ impl Apply<'_> {
                 // The node was promoted after the command was proposed. It is still the same attachment, so
                 // detach it.
                 SecondaryChange::Detach { force } if is_primary => {
-                    self.detach(id, volume.row.view.epoch, force).await
+                    self.detach(volume.clone(), volume.row.view.epoch, force).await
                 }
                 _ => Ok(Outcome::Unchanged),
             };

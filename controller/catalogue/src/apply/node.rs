@@ -132,7 +132,7 @@ impl Apply<'_> {
             }
             .into());
         }
-        self.require_no_attachment(name).await?;
+        self.ensure_node_unused(name).await?;
         self.abandon_snapshot_replicas(&object, (name, None), force)
             .await?;
         let tombstones = self.tombstones_on(name, None).await?;
@@ -160,7 +160,8 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    async fn require_no_attachment(&mut self, name: &str) -> ApplyResult<()> {
+    async fn ensure_node_unused(&mut self, name: &str) -> ApplyResult<()> {
+        self.ensure_in_no_target(name).await?;
         let owned: Option<String> = sqlx::query_scalar(sql::NODE_OWNED)
             .bind(name)
             .fetch_optional(&mut *self.conn)
@@ -184,7 +185,7 @@ impl Apply<'_> {
             let state = format!("cannot rejoin, or has been connected since {offline_since}");
             return Err(Rejected::State { object, state }.into());
         }
-        self.require_no_attachment(name).await?;
+        self.ensure_node_unused(name).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }

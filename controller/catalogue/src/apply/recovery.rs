@@ -240,6 +240,12 @@ impl Apply<'_> {
                 .await?;
         }
         self.store_adopted(adoption).await?;
+        // The target may have been deleted since the backup, and must not take the volume from a later user.
+        if let Some(target) = before.as_ref().and_then(|volume| volume.target.as_ref())
+            && !adoption.owner.as_ref().is_some_and(|owner| owner.is_gateway)
+        {
+            self.remove_target(target).await?;
+        }
         self.set_unverified(adoption.volume, false).await?;
         self.touch_all().await?;
         let message = format!(

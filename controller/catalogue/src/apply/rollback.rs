@@ -23,6 +23,7 @@ use super::protection::ensure_unprotected;
 use super::recovery::ensure_verified;
 use super::snapshot::object;
 use super::snapshot_restore::{PlannedReplica, is_ready_at};
+use super::target::ensure_not_exported;
 use super::volume::ensure_unused;
 use super::{Apply, ApplyResult, Severity, json};
 use crate::command::{ForcedDelete, RollBack};
@@ -347,6 +348,7 @@ fn next_view(volume: &Volume) -> View {
 
 fn check_rollback(volume: &Volume, rollback: &RollBack, snapshot: &Snapshot) -> ApplyResult<()> {
     ensure_unprotected(volume)?;
+    ensure_not_exported(volume)?;
     ensure_unused(volume, false)?;
     ensure_not_deleted(volume)?;
     let object = Object::new(Kind::Volume, &volume.name);

@@ -5,6 +5,7 @@ use stor_replication::volume_row::{Change, decide};
 
 use super::protection::ensure_unprotected;
 use super::recovery::ensure_verified;
+use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume::ensure_unused;
 use super::{Apply, ApplyResult, Severity, expect_revision};
@@ -30,6 +31,7 @@ pub(super) fn ensure_deletable(
         )?;
     }
     ensure_unprotected(volume)?;
+    ensure_not_exported(volume)?;
     if !absent || force.is_some() {
         ensure_verified(volume)?;
     }

@@ -33,6 +33,7 @@ mod recovery;
 mod replica;
 mod schedule;
 mod snapshot;
+mod target;
 mod transfer;
 mod volume;
 mod volume_settings;
@@ -76,6 +77,7 @@ pub use snapshot::{
     FailSnapshots, FreezePhase, NewSnapshot, RebuildSnapshotReplica, Restore, RetryRestore, RollBack,
     SnapshotReplicasObserved, UndoRollBack,
 };
+pub use target::{AdvanceTarget, ChangeTarget, DeleteTarget, MoveTarget, StoredTargetSpec, TargetStep};
 pub use transfer::{EndTransfer, FinishImport, StartExport, StartImport};
 pub use volume::{
     ChangeClass, ClassTimeouts, DeferVolumeDeletion, DeleteClass, DeleteVolume, DeleteVolumeAndSnapshots,
@@ -440,4 +442,14 @@ pub enum Action {
     ClearPoolErrors(ClearPoolErrors),
     /// Starts a scrub that also accepts the content of lost sectors.
     AcceptLostSectors(StartScrub),
+    /// Creates a target for a detached volume. The leader then chooses its gateway.
+    CreateTarget(StoredTargetSpec),
+    /// Replaces the initiators and the nodes of a target.
+    ChangeTarget(ChangeTarget),
+    /// Asks a target's gateway to hand it over.
+    MoveTarget(MoveTarget),
+    /// Takes the leader's next step for a target.
+    AdvanceTarget(AdvanceTarget),
+    /// Starts to delete a target. Its volume is kept.
+    DeleteTarget(DeleteTarget),
 }

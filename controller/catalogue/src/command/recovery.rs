@@ -71,6 +71,9 @@ pub struct AdoptedOwner {
     pub node: String,
     /// The transport that exposes the device.
     pub transport: String,
+    /// The node exports the device as a target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_gateway: bool,
     /// Whether the engine rejects writes.
     pub read_only: bool,
     /// Whether the engine runs for a user or for maintenance.

@@ -189,6 +189,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             scrub: Scrub::from_joined_row(row)?,
             unformatted: row.try_get("blank")?,
             has_import: row.try_get("has_import")?,
+            target: row.try_get("target")?,
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
             format: json(row, "format")?,

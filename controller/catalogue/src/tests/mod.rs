@@ -43,6 +43,7 @@ mod schedules;
 mod snapshot_replicas;
 mod snapshots;
 mod source_networks;
+mod targets;
 mod view;
 mod volume_settings;
 

@@ -134,6 +134,13 @@ fn outage(
     let (name, row) = (&volume.name, &volume.row);
     let obstacle = |message, remedy| Some(StopObstacle::new(format!("volume/{name}"), message, remedy));
     if let Some(node) = stopped.iter().find(|node| volume.user_attachment(node).is_some()) {
+        if let Some(target) = &volume.target {
+            return Some(StopObstacle::new(
+                format!("target/{target}"),
+                format!("{node} is the gateway of target {target}"),
+                format!("move it: storctl target move {target}"),
+            ));
+        }
         return obstacle(
             format!("volume {name} is attached on {node}"),
             format!("move its workload, or detach it: storctl volume detach {name} --node {node}"),

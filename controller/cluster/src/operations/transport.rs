@@ -49,6 +49,14 @@ pub(super) fn choose(node: &Node, requested: Option<String>, ublk_exhausted: boo
     ))
 }
 
+/// Returns the preferred transport if it gives a block device on the node, or else the best one that does.
+pub(crate) fn choose_block(node: &Node, preferred: Option<String>, ublk_exhausted: bool) -> Option<String> {
+    [preferred, None]
+        .into_iter()
+        .filter_map(|requested| choose(node, requested, ublk_exhausted).ok())
+        .find(|name| TransportKind::from_name(name).is_some_and(TransportKind::is_block_device))
+}
+
 /// The working transports, in order of preference.
 fn available(probes: &[Probe]) -> impl Iterator<Item = TransportKind> {
     let works = move |kind: &TransportKind| {

@@ -32,6 +32,7 @@ mod scans;
 pub(crate) mod schedules;
 pub(crate) mod scrubs;
 mod snapshots;
+mod targets;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -83,5 +84,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         // A removal waits for disks, which may hang.
         vec![Box::new(removals::GuardedRemovals)],
         vec![Box::new(engine_rollout::EngineRollout::new())],
+        // Initiators wait for a failover.
+        vec![Box::new(targets::Targets::default())],
     ]
 }

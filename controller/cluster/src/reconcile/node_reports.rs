@@ -92,6 +92,8 @@ pub(super) fn lost_owners(
 ) -> Vec<Action> {
     detaching
         .iter()
+        // A gateway is fenced by the task for targets.
+        .filter(|volume| volume.target.is_none())
         .filter(|volume| {
             volume
                 .row

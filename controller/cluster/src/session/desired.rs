@@ -77,6 +77,7 @@ pub(super) async fn load_volumes(
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
     add_initial_data(conn, &mut desired, node, &volumes).await?;
     super::engine_changes::add(conn, &mut desired, node).await?;
+    super::targets::add(conn, &mut desired, node, &volumes).await?;
     desired.replicas.extend(tombstones.iter().map(removal));
 
     let by_id: BTreeMap<_, _> = volumes

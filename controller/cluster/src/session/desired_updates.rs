@@ -123,6 +123,11 @@ impl DesiredUpdates {
                 (engine.drbd_name, engine.filesystem) = Default::default();
             }
         }
+        if !self.features.contains(Features::TARGETS) {
+            for engine in &mut desired.engines {
+                engine.target = None;
+            }
+        }
         desired.plain_data = self.plain_data;
         let message = match &mut self.sent {
             Some(sent) if self.features.contains(Features::DELTAS) => {

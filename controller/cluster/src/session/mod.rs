@@ -17,6 +17,7 @@ mod limits;
 pub(crate) mod notify;
 mod publisher;
 mod status;
+mod targets;
 #[cfg(test)]
 mod tests;
 mod view_changes;

@@ -38,6 +38,7 @@ impl StatusReceiver {
             status = proto::Status {
                 desired_revision: status.desired_revision,
                 engines: status.engines,
+                gateway: status.gateway,
                 freezes: status.freezes,
                 ublk_exhausted: status.ublk_exhausted,
                 timeline: status.timeline,

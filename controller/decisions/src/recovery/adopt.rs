@@ -297,6 +297,7 @@ fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<
     Some(AdoptedOwner {
         node: (*node).to_owned(),
         attachment: (!engine.wrapped_key.is_empty()).then_some(engine.desired_attachment),
+        is_gateway: engine.target.is_some(),
         read_only: engine.read_only,
         purpose: if TransportKind::from_name(&transport).is_none_or(TransportKind::has_clients) {
             Purpose::User

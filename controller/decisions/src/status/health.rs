@@ -56,6 +56,8 @@ pub struct StatusInputs<'a> {
     pub snapshots: &'a [Snapshot],
     /// All snapshot schedules, as API objects.
     pub schedules: &'a [Schedule],
+    /// All targets, as API objects.
+    pub targets: &'a [stor_api::objects::Target],
     /// The damaged backups, ordered by remote.
     pub damaged_backups: &'a [stor_catalogue::backup::Damage],
     /// The latest satellite reports.
@@ -87,6 +89,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::checksums::checks(&inputs));
     checks.extend(super::versions::checks(inputs.observed, &inputs.engine_rollout));
     checks.extend(super::schedules::checks(inputs.schedules));
+    checks.extend(inputs.targets.iter().filter_map(super::targets::health));
     checks.extend(super::backup::checks(inputs.damaged_backups));
     checks.extend(recovery::checks(&inputs));
     checks.extend(inputs.ca_rotation.and_then(ca_rotation::unfinished));

@@ -16,6 +16,7 @@ mod scrubs;
 mod snapshot;
 mod state_directories;
 mod summary;
+mod targets;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ pub use node::{class, disk_version, disks, event, mounts, node, node_details, or
 pub use schedules::schedule;
 pub use snapshot::snapshot;
 pub use summary::volume_state_name;
+pub use targets::target;
 pub use tombstone::tombstone;
 pub use volume::{replicas, user_attachments, volume, volume_details, volume_health};
 pub use waits::{is_rolled_back, scan_waits};

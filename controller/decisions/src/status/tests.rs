@@ -235,6 +235,7 @@ fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controlle
         tombstones: &[],
         snapshots: &[],
         schedules: &[],
+        targets: &[],
         damaged_backups: &[],
         observed,
         node_rows: &[],

@@ -36,6 +36,7 @@ mod snapshot_diff;
 mod snapshot_restore;
 mod snapshots;
 mod status;
+mod targets;
 mod tenants;
 mod tokens;
 mod transfers;
@@ -156,6 +157,13 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(attachments::create), Operator, OwnObjects)
         .route(routes!(attachments::get), Viewer, OwnObjects)
         .route(routes!(attachments::delete), Operator, OwnObjects)
+        .route(routes!(targets::list), Viewer, NoTenants)
+        .route(routes!(targets::create), Admin, NoTenants)
+        .route(routes!(targets::get), Viewer, NoTenants)
+        .route(routes!(targets::set), Admin, NoTenants)
+        .route(routes!(targets::delete), Admin, NoTenants)
+        .route(routes!(targets::secrets), Admin, NoTenants)
+        .route(routes!(targets::move_to), Operator, NoTenants)
         .route(routes!(engines::list), Viewer, NoTenants)
         .route(routes!(engines::rollout), Viewer, NoTenants)
         .route(routes!(engines::upgrade), Operator, NoTenants)

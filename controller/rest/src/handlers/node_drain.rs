@@ -9,6 +9,7 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::target;
 use stor_cluster::reconcile;
 use stor_decisions::placement::evacuation;
 
@@ -85,6 +86,15 @@ async fn evacuate(
                 "remove the replica of snapshot {title} on {name} once every replica of the volume has the \
                  snapshot"
             )
+        }));
+        let targets = target::summaries(&mut view).await?;
+        let served = targets.iter().filter(|one| one.gateway.as_ref() == Some(&name));
+        steps.extend(served.map(|one| match one.standby.first() {
+            Some(next) => format!("move target {} from {name} to {next}", one.name),
+            None => format!(
+                "leave target {} on {name} because it cannot be moved: {}",
+                one.name, one.reason
+            ),
         }));
         return Ok(plan(steps, Vec::new()));
     }

@@ -17,7 +17,7 @@ const JSON: &str = "application/json";
 /// The form of a name that [`stor_api::name::check`] accepts.
 const NAME_PATTERN: &str = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$";
 /// The path parameters and request fields that hold the name of an object.
-const NAME_FIELDS: [&str; 10] = [
+const NAME_FIELDS: [&str; 11] = [
     "class",
     "controller",
     "name",
@@ -25,6 +25,7 @@ const NAME_FIELDS: [&str; 10] = [
     "pool",
     "remote",
     "schedule",
+    "target",
     "tenant",
     "token",
     "volume",

@@ -8,7 +8,7 @@ use stor_catalogue::command::EvacuationMode;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::{backup, snapshot};
 use stor_cluster::cluster::{Cluster, Context, Triage};
-use stor_cluster::operations::engine_rollout;
+use stor_cluster::operations::{engine_rollout, target};
 use stor_cluster::reconcile;
 use stor_cluster::security::ca_rotation;
 use stor_decisions::placement::evacuation;
@@ -51,6 +51,7 @@ pub(super) async fn summarize(
     let snapshots =
         snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
     let schedules = super::schedules::summaries(view).await?;
+    let targets = target::summaries(view).await?;
     let damaged_backups = backup::damaged(view.rows(), None).await?;
     let leaving = nodes.iter().filter_map(|node| {
         let lost = node.evacuation? == EvacuationMode::Lost;
@@ -85,6 +86,7 @@ pub(super) async fn summarize(
             .collect::<Vec<_>>(),
         snapshots: &snapshots,
         schedules: &schedules,
+        targets: &targets,
         damaged_backups: &damaged_backups,
         observed,
         node_rows: &nodes,

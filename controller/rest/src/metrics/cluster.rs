@@ -5,9 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::objects::{Check, Health, Schedule, ScheduleState, Severity, Status, Volume, VolumeState};
+use stor_api::objects::{
+    Check, Health, Schedule, ScheduleState, Severity, Status, TargetState, Volume, VolumeState,
+};
 use stor_catalogue::load;
 use stor_cluster::cluster::{Cluster, ClusterError, ReadView};
+use stor_cluster::operations::target;
 use stor_decisions::observed::Observations;
 use stor_decisions::status::volume_state_name;
 use stor_proto::satellite::PoolStatus;
@@ -69,6 +72,7 @@ pub(crate) async fn of_leader(
 ) -> Result<String, ClusterError> {
     // The nodes come from the catalogue, because a new leader has no report from a node that is down.
     let nodes = load::nodes(view.rows()).await?;
+    let targets = target::summaries(&mut view).await?;
     let observed = view.end();
     let own = nodes.iter().filter(|row| row.tenant.is_none());
     let own: Vec<&str> = own.map(|row| row.name.as_str()).collect();
@@ -101,6 +105,11 @@ pub(crate) async fn of_leader(
         metric::RESYNC_REMAINING,
         saturating_sum(volumes.iter().map(resync_remaining)),
     );
+    let states = TargetState::ALL.iter().map(|state| {
+        let count = targets.iter().filter(|target| target.state == *state).count();
+        (vec![("state", state.word())], count as u64)
+    });
+    page.integers(metric::TARGETS_IN_STATE, states);
     let states = [
         ScheduleState::Ready,
         ScheduleState::Running,

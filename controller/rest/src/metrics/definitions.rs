@@ -50,6 +50,7 @@ metrics! {
     VOLUMES_IN_STATE: GAUGE "stor_volumes_in_state" "Leader only: volumes by state.";
     RESYNC_REMAINING: GAUGE "stor_resync_left_bytes"
         "Leader only: bytes that remain to be copied to out-of-sync replicas.";
+    TARGETS_IN_STATE: GAUGE "stor_targets_in_state" "Leader only: block targets by state.";
     SCHEDULES_IN_STATE: GAUGE "stor_schedules_in_state" "Leader only: schedules by state.";
     SCHEDULE_FAILURES: GAUGE "stor_schedule_failed_volumes"
         "Leader only: volumes whose latest scheduled snapshot or backup failed, summed over all schedules.";
