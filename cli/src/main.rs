@@ -110,6 +110,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Class { verb } => Box::pin(commands::class::run(context, verb)).await,
         ClusterNoun::Snapshot { verb } => Box::pin(commands::snapshot::run(context, verb)).await,
         ClusterNoun::Schedule { verb } => Box::pin(commands::schedule::run(context, verb)).await,
+        ClusterNoun::Target { verb } => Box::pin(commands::target::run(context, verb)).await,
         ClusterNoun::Remote { verb } => Box::pin(commands::remote::run(context, verb)).await,
         ClusterNoun::Backup { verb } => Box::pin(commands::backup::run(context, verb)).await,
         ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,

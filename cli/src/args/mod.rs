@@ -17,7 +17,7 @@ use clap::{
 
 use crate::commands::{
     backup, class, completion, controller, disk, event, login, node, pool, rebalance, remote, replica,
-    schedule, snapshot, support_bundle, tenant, token, top, volume,
+    schedule, snapshot, support_bundle, target, tenant, token, top, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -148,6 +148,11 @@ pub(crate) enum ClusterNoun {
     Schedule {
         #[command(subcommand)]
         verb: schedule::ScheduleVerb,
+    },
+    /// Export volumes over iSCSI or NVMe/TCP
+    Target {
+        #[command(subcommand)]
+        verb: target::TargetVerb,
     },
     /// Manage controllers, catalogue backups and the cluster CA
     Controller {

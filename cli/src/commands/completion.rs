@@ -98,6 +98,13 @@ pub(crate) fn schedules() -> ArgValueCandidates {
     })
 }
 
+/// Completes target names.
+pub(crate) fn targets() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.targets().await?.into_iter().map(|t| t.name).collect()))
+    })
+}
+
 /// Completes remote names.
 pub(crate) fn remotes() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {

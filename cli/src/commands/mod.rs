@@ -19,6 +19,7 @@ pub(super) mod schedule;
 pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod support_bundle;
+pub(super) mod target;
 pub(super) mod tenant;
 pub(super) mod token;
 pub(super) mod top;

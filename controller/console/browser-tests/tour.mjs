@@ -4,10 +4,10 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/backups", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/targets", "/classes", "/backups", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
 /** Valid values for the placeholders that storctl would reject. */
-const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on" };
+const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on", PROTOCOL: "iscsi" };
 const forms = new Map();
 
 async function inspect(page, name) {

@@ -9,10 +9,11 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 11] = [
+const NAVIGATION: [(&str, &str, &str); 12] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
+    ("Targets", "/ui/targets", "targets_list"),
     ("Classes", "/ui/classes", "classes_list"),
     ("Backups", "/ui/backups", "remotes_list"),
     ("Schedules", "/ui/schedules", "schedules_list"),

@@ -51,6 +51,8 @@ pub fn add_to(api: Router) -> Router {
         .route("/ui/nodes/{name}", get(pages::nodes::detail))
         .route("/ui/volumes", get(pages::volumes::page))
         .route("/ui/volumes/{name}", get(pages::volume::page))
+        .route("/ui/targets", get(pages::targets::list))
+        .route("/ui/targets/{name}", get(pages::targets::page))
         .route("/ui/classes", get(pages::settings::classes))
         .route("/ui/schedules", get(pages::settings::schedules))
         .route("/ui/backups", get(pages::backups::overview))

@@ -18,10 +18,11 @@ pub(crate) fn word(state: &impl Serialize) -> String {
 /// The colour class of a state. An unknown state is a warning.
 pub(crate) fn tone(word: &str) -> &'static str {
     match word {
-        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done" => {
-            "good"
+        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
+        | "serving" => "good",
+        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable" => {
+            "bad"
         }
-        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" => "bad",
         "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
         | "running" | "queued" => "neutral",
         _ => "warn",
@@ -113,7 +114,7 @@ pub(crate) fn time(value: &str) -> Markup {
     html! { time datetime=(value) { (short.as_deref().unwrap_or(value)) } }
 }
 
-/// A link to the page of a volume or node.
+/// A link to the page of a volume, node or target.
 pub(crate) fn link(kind: &str, name: &str) -> Markup {
     html! { a href={ "/ui/" (kind) "s/" (encode(name)) } { (text(name)) } }
 }
@@ -132,6 +133,7 @@ pub(crate) fn object(path: &str) -> Markup {
             "/ui/volumes/{}",
             encode(name.split('@').next().unwrap_or_default())
         ),
+        ["target", name] => format!("/ui/targets/{}", encode(name)),
         ["schedule", _] => "/ui/schedules".to_owned(),
         ["remote" | "backup", ..] => "/ui/backups".to_owned(),
         ["controller", _] => "/ui/controllers".to_owned(),

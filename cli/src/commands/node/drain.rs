@@ -5,6 +5,7 @@ use stor_api::objects::{PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopy
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::existing::found;
 use crate::output::{confirm, preview_steps};
 use crate::wait::{self, PollResult};
 
@@ -73,6 +74,14 @@ async fn wait_until_evacuated(context: &Context, name: &str, request: &Wish<'_>)
         let remaining = context.client.replicas(&filter).await?;
         if !remaining.is_empty() {
             return Ok(PollResult::Pending(describe_remaining_replicas(&remaining), None));
+        }
+        // An older controller does not know the path.
+        let targets = found(context.client.targets().await)?.unwrap_or_default();
+        if let Some(target) = targets.iter().find(|one| one.gateway.as_deref() == Some(name)) {
+            return Ok(PollResult::Pending(
+                format!("target {} remaining", target.name),
+                None,
+            ));
         }
         // Snapshot replicas move after their volume replicas. They cannot be removed from a lost node, so do
         // not wait for them in that case.

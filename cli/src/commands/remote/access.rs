@@ -77,7 +77,7 @@ pub(super) fn read_credentials(path: &Path) -> Result<AccessKey, Failure> {
     Ok(to_request(key))
 }
 
-fn unreadable(flag: &str, error: &std::io::Error) -> Failure {
+pub(crate) fn unreadable(flag: &str, error: &std::io::Error) -> Failure {
     Failure::new(Exit::Usage, format!("cannot read the file of {flag}: {error}")).help(format!(
         "give {flag} the path of a file; /dev/stdin reads standard input"
     ))

@@ -62,6 +62,7 @@ pub(super) async fn collect(archive: &mut Archive, client: &Client, deadline: In
         ("classes.json", json(client.classes())),
         ("tenants.json", json(client.tenants())),
         ("tokens.json", json(client.tokens_with_details())),
+        ("targets.json", json(client.targets())),
         ("schedules.json", json(client.schedules())),
         // The API never returns the credentials or the passphrase of a remote.
         ("remotes.json", json(client.remotes())),

@@ -4,6 +4,7 @@ mod backups;
 mod cluster;
 mod definition;
 mod form;
+mod targets;
 mod volumes;
 
 use axum::extract::Path;
@@ -23,6 +24,7 @@ fn all() -> impl Iterator<Item = &'static Action> {
         .iter()
         .chain(cluster::ACTIONS)
         .chain(backups::ACTIONS)
+        .chain(targets::ACTIONS)
 }
 
 /// The action, if it exists and the session may run it.

@@ -5,6 +5,7 @@ pub(crate) mod logs;
 pub(crate) mod nodes;
 pub(crate) mod overview;
 pub(crate) mod settings;
+pub(crate) mod targets;
 pub(crate) mod volume;
 pub(crate) mod volumes;
 

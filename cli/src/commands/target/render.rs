@@ -1,0 +1,132 @@
+//! The output of `storctl target`.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use stor_api::objects::{Secret, Target, TargetState};
+
+use crate::output::table::{Cell, Column, Fields, Table, Tone};
+
+/// A target, with its secrets if they were requested.
+#[derive(Serialize)]
+pub(super) struct Described {
+    #[serde(flatten)]
+    pub(super) target: Target,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) secrets: Option<BTreeMap<String, Secret>>,
+}
+
+fn state(target: &Target) -> Cell {
+    let tone = match target.state {
+        TargetState::Serving => Tone::Good,
+        TargetState::Unavailable => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    Cell::new(target.state.word(), tone)
+}
+
+fn joined(names: &[String], empty: &str) -> String {
+    if names.is_empty() {
+        empty.to_owned()
+    } else {
+        names.join(", ")
+    }
+}
+
+pub(super) fn summary(target: &Target) -> String {
+    let Target { name, address, .. } = target;
+    match (&target.gateway, target.state) {
+        (Some(node), TargetState::Serving) => {
+            format!("target {name} is served by node {node} at {address}\n")
+        }
+        (_, state) => format!("target {name}: {}\n", state.word()),
+    }
+}
+
+pub(super) fn table(targets: &[Target]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::left("VOLUME"),
+        Column::left("PROTOCOL"),
+        Column::left("ADDRESS"),
+        Column::left("STATE"),
+        Column::left("GATEWAY"),
+        Column::left("STANDBY"),
+        Column::optional("REASON"),
+    ]);
+    for target in targets {
+        table.row([
+            target.name.clone().into(),
+            target.volume.clone().into(),
+            target.protocol.word().into(),
+            target.address.clone().into(),
+            state(target),
+            target.gateway.clone().unwrap_or_default().into(),
+            target.standby.join(",").into(),
+            target.reason.clone().into(),
+        ]);
+    }
+    table
+}
+
+pub(super) fn describe(Described { target, secrets }: &Described) -> String {
+    let authentication = match (target.authentication, secrets) {
+        (false, _) => "no",
+        (true, None) => "yes; --show-secrets fills in SECRET",
+        (true, Some(_)) => "yes",
+    };
+    let mut fields = Fields::default();
+    fields
+        .field("Name", target.name.as_str())
+        .field("Volume", target.volume.as_str())
+        .field("Sector size", format!("{} bytes", target.sector_size))
+        .field("Protocol", target.protocol.word())
+        .field("Address", format!("{}, port {}", target.address, target.port))
+        .field("Qualified name", target.qualified_name.as_str())
+        .field("Authentication", authentication)
+        .field("State", state(target))
+        .field("Nodes", joined(&target.nodes, "all storage nodes"))
+        .field("Gateway", target.gateway.as_deref().unwrap_or("none"))
+        .field("Standby", joined(&target.standby, "none"))
+        .optional("Reason", target.reason.as_str());
+    let mut text = fields.render();
+    for initiator in &target.initiators {
+        let secret = secrets.as_ref().and_then(|all| all.get(initiator));
+        text.extend(["\nOn ", initiator, ":\n"]);
+        for line in target.connect_commands(initiator, secret.map_or("SECRET", |secret| &secret.0)) {
+            text.extend(["  ", &line, "\n"]);
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use stor_api::objects::TargetProtocol;
+
+    use super::*;
+
+    #[test]
+    fn description_has_the_commands_of_each_protocol() {
+        let mut target = Target::default();
+        (target.address, target.port, target.qualified_name) = ("2001:db8::5/64".into(), 7, "t".into());
+        (target.initiators, target.authentication) = (vec!["host".into()], true);
+        let mut described = Described {
+            target,
+            secrets: None,
+        };
+        let text = describe(&described);
+        assert!(
+            text.contains("password -v SECRET\n  iscsiadm -m node -T t -p [2001:db8::5]:7 --login\n"),
+            "{text}"
+        );
+        described.target.protocol = TargetProtocol::NvmeTcp;
+        described.secrets = Some([("host".into(), Secret("key".into()))].into());
+        let text = describe(&described);
+        assert!(
+            text.contains("nvme connect -t tcp -a 2001:db8::5 -s 7 -n t --hostnqn=host "),
+            "{text}"
+        );
+        assert!(text.ends_with(" --dhchap-secret=key\n"), "{text}");
+    }
+}

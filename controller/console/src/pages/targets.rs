@@ -1,0 +1,110 @@
+//! The list of block targets, and the page of one. Neither shows a secret.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::{Event, Page, Target};
+
+use crate::actions::button;
+use crate::api::{self, encode};
+use crate::session::Session;
+use crate::widgets::{self, badge, card, chips, link, text};
+
+fn gateway(target: &Target) -> Markup {
+    html! { @if let Some(node) = &target.gateway { (link("node", node)) } }
+}
+
+pub(crate) async fn list(session: Session) -> Response {
+    let row = |target: &Target| {
+        [
+            link("target", &target.name),
+            badge(&target.state),
+            link("volume", &target.volume),
+            text(target.protocol.word()),
+            text(&target.address),
+            gateway(target),
+            chips(&target.standby),
+        ]
+    };
+    let columns = [
+        "Name", "State", "Volume", "Protocol", "Address", "Gateway", "Standby",
+    ];
+    let empty =
+        "No targets yet. A target exports a volume over iSCSI or NVMe/TCP to hosts without a satellite.";
+    let content = session.api.list("/targets").await.map(|targets: Vec<Target>| {
+        html! {
+            (widgets::heading("Targets", button(&session, "target-create", &[])))
+            section.card { (widgets::table(columns, targets.iter().map(row), empty)) }
+        }
+    });
+    session.page("Targets", content)
+}
+
+pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {
+    session.page(&name, content(&session, &name).await)
+}
+
+async fn content(session: &Session, name: &str) -> api::Result<Markup> {
+    let path = format!(
+        "/events?newest_first=true&limit=10&object=target/{}",
+        encode(name)
+    );
+    let events: Page<Event> = session.api.get(&path).await?;
+    let details = match session.api.get(&format!("/targets/{}", encode(name))).await {
+        Ok(target) => details(session, &target),
+        // After a failed creation, only the events have the reason.
+        Err(problem) if problem.status == 404 && !events.items.is_empty() => {
+            widgets::heading(html! { (text(name)) " " (badge(&"deleted")) }, "")
+        }
+        Err(problem) => return Err(problem),
+    };
+    Ok(html! { (details) (card("Events", "", widgets::events(&events.items, "No recent events."))) })
+}
+
+fn details(session: &Session, target: &Target) -> Markup {
+    let name = target.name.as_str();
+    let action = |id| button(session, id, &[("target", name)]);
+    let facts = [
+        ("Volume", link("volume", &target.volume)),
+        ("Protocol", text(target.protocol.word())),
+        (
+            "Address",
+            text(format!("{}, port {}", target.address, target.port)),
+        ),
+        ("Qualified name", text(&target.qualified_name)),
+        ("Sector size", text(format!("{} bytes", target.sector_size))),
+        (
+            "Authentication",
+            badge(&if target.authentication { "yes" } else { "no" }),
+        ),
+        ("Initiators", chips(&target.initiators)),
+        (
+            "Nodes",
+            if target.nodes.is_empty() {
+                text("all storage nodes")
+            } else {
+                chips(&target.nodes)
+            },
+        ),
+        ("Gateway", gateway(target)),
+        (
+            "Standby",
+            if target.standby.is_empty() {
+                text("none")
+            } else {
+                chips(&target.standby)
+            },
+        ),
+        ("Reason", widgets::sentence(&target.reason)),
+    ];
+    let buttons = html! { (action("target-move")) (action("target-set")) (action("target-delete")) };
+    let connect = html! {
+        p { "This prints the commands that connect each initiator:" }
+        (widgets::command(&format!("storctl target describe {name} --show-secrets")))
+    };
+    html! {
+        (widgets::heading(html! { (text(name)) " " (badge(&target.state)) }, buttons))
+        (card("Details", "", widgets::facts(&facts)))
+        (card("Connect", "", connect))
+    }
+}
