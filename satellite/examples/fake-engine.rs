@@ -130,6 +130,7 @@ impl Engine {
             disputed_offset: None,
             disconnected_secondaries: Vec::new(),
             heartbeat: 0,
+            lease_expiry: None,
             clients: None,
             replicas: Vec::new(),
         };

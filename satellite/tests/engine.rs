@@ -235,6 +235,7 @@ impl Engine {
                 .collect(),
             transport: transport(socket.clone()),
             read_only: false,
+            exported: false,
             limits: Limits::default(),
             timeouts: stor_replication::engine::Timeouts::DEFAULT,
             max_poll: Duration::from_micros(200),

@@ -173,6 +173,9 @@ pub struct Config {
     pub transport: Transport,
     /// Reject writes.
     pub read_only: bool,
+    /// A target exports the device. The engine reports its lease, and leaves requests unanswered when it is fenced.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub exported: bool,
     /// The logical sector size in bytes. Requests that are not aligned to it are rejected.
     #[serde(
         default = "default_sector_size",
@@ -374,6 +377,9 @@ pub struct Report {
     /// Changes every [`HEARTBEAT`], so that a report is sent. Zero if the agent does not support that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat: u64,
+    /// With [`Config::exported`]: the time since boot until which no newer engine can have served the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lease_expiry: Option<Duration>,
     /// Totals for the clients on this node. `None` from an engine of release 0.1.0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clients: Option<Box<ClientCounters>>,

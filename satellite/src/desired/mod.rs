@@ -147,6 +147,8 @@ pub struct DesiredEngine {
     pub drbd_name: Option<String>,
     /// The type of file system to create if the volume has never been used. Set only with `drbd_name`.
     pub filesystem: Option<String>,
+    /// The target that exports the device.
+    pub target: Option<proto::Target>,
     /// The volume to serve.
     pub volume: Volume,
 }
@@ -370,6 +372,7 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
         transport,
         snapshot,
         freeze: from.freeze,
+        target: from.target,
         scrub,
         read_only: from.read_only,
         limits: Limits {

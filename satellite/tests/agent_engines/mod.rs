@@ -388,6 +388,7 @@ impl World {
             blank: false,
         };
         let engine = DesiredEngine {
+            target: None,
             snapshot: None,
             freeze: None,
             scrub: None,

@@ -88,6 +88,13 @@ impl<P: Payload> Engine<P> {
             .unwrap_or_default()
     }
 
+    /// Returns when the first lease of an in-sync replica expires, or has expired. No newer engine served the volume
+    /// before that time (R4). `None` unless the engine has started and every in-sync replica has granted a lease.
+    pub fn lease_expiry(&self) -> Option<Time> {
+        let first = self.in_sync_peers().map(|(_, peer)| peer.lease).min();
+        first.filter(|expiry| self.phase_serves() && *expiry > Time::default())
+    }
+
     fn fault(&self, now: Time, replica: ReplicaId, peer: &Peer<P>) -> Option<ReplicaFault> {
         let member = self.is_in_sync(replica);
         let unreachable = match peer.link {

@@ -1,6 +1,6 @@
 //! The path of a request from a frontend or a secondary to the state machine, and of its reply back.
 
-use stor_replication::engine::{Event, Request};
+use stor_replication::engine::{Event, IoError, Request};
 use stor_replication::extents::Extent;
 use stor_replication::time::Time;
 use stor_satellite_network::payload::Data;
@@ -72,6 +72,11 @@ impl EventLoop {
         } = requester
         {
             return self.reply_to_secondary((attachment, session), &header, outcome);
+        }
+        // A target would pass the error to its initiator, which must instead retry at the next gateway. The
+        // request stays in the kernel, as after a crash.
+        if matches!(outcome, Err(IoError::Fenced)) && self.config.exported {
+            return;
         }
         self.frontend.reply(requester, outcome, &mut self.reactor);
     }

@@ -120,6 +120,10 @@ impl EventLoop {
             } else {
                 0
             },
+            lease_expiry: match &self.engine {
+                Role::Primary(engine) if self.config.exported => engine.lease_expiry().map(|time| time.0),
+                Role::Primary(_) | Role::Secondary(_) => None,
+            },
             clients: Some(Box::new(self.requests.counters)),
             replicas: self.engine.replica_counters(),
         }

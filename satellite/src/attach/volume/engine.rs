@@ -305,6 +305,7 @@ impl VolumeTask {
             addresses: volume.addresses.clone(),
             transport,
             read_only: engine.read_only,
+            exported: engine.target.is_some(),
             sector_size: engine.sector_size,
             limits: engine.limits,
             timeouts: engine.timeouts,

@@ -99,6 +99,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         device_size: (task.device_path.is_some() && task.fixed_size_reason.is_empty())
             .then_some(task.device_size),
         system_error: task.device_error.clone(),
+        target: None,
     })
 }
 
