@@ -10,6 +10,7 @@ mod linstor;
 mod linstor_devices;
 mod machine;
 mod nbd;
+mod nfs;
 mod pods;
 mod power;
 mod targets;

@@ -1,0 +1,92 @@
+//! The node plugin's calls on an NFS mount, and the server's list of clients.
+
+use anyhow::ensure;
+use stor_tests::wait;
+
+use super::client::Client;
+use super::server::Server;
+use super::{SIZE, with_export};
+
+#[test]
+fn only_listed_clients_have_access() -> anyhow::Result<()> {
+    with_export("NFS: admission", "ext4", |export| {
+        let (mut first, mut second) = (Client::boot(export, "v1")?, Client::boot(export, "v2")?);
+        export.list_clients(&[])?;
+        let mut server = Server::start(export, 0)?;
+        first.refusal()?;
+        server.admit(&["v1"])?;
+        first.mount(false)?;
+        first.vm.run("workload start hold /pod/held")?;
+        println!("{}", second.refusal()?.message());
+
+        server.admit(&["v1", "v2"])?;
+        second.mount(true)?;
+        ensure!(second.vm.run("ls -A /pod && ! touch /pod/file")? == "held\n");
+        second.unmount()?;
+        second.mount(false)?;
+        second.vm.run("touch /pod/file")?;
+
+        server.admit(&["v1"])?;
+        wait::until(wait::LONG, "the mount has lost its access", || {
+            Ok(second.vm.try_run("touch /pod/file")?.status != 0)
+        })?;
+        second.unmount()?;
+        second.refusal()?;
+        first.vm.run("workload progress hold")?;
+        first.stop("hold").map(drop)
+    })
+}
+
+#[test]
+fn mount_reports_usage_grows_and_is_removed_without_its_server() -> anyhow::Result<()> {
+    with_export("NFS: node calls", "xfs", |export| {
+        let mut client = Client::boot(export, "v1")?;
+        export.list_clients(&["v1"])?;
+        let server = Server::start(export, 0)?;
+        client.mount(false)?;
+        client.vm.run("workload start hold /pod/held")?;
+        client.restart_plugin()?;
+        client.mount(false)?;
+        let mounts = client.vm.run("grep ' /pod ' /proc/mounts")?;
+        let is_hard = mounts.contains("vers=4.2") && mounts.contains(",hard,");
+        ensure!(is_hard && mounts.lines().count() == 1, "{mounts}");
+
+        let before = client.bytes()?;
+        ensure!((SIZE / 2..=SIZE).contains(&before.total), "{before:?}");
+        client
+            .vm
+            .run("dd if=/dev/zero of=/pod/large bs=1M count=16 conv=fsync")?;
+        let after = client.bytes()?;
+        ensure!(
+            after.used >= before.used + (15 << 20),
+            "{before:?}, then {after:?}"
+        );
+        export.claim.expand(2 * SIZE)?;
+        client.expand(2 * SIZE)?;
+        wait::until(wait::LONG, "the file system has grown", || {
+            Ok(client.bytes()?.total > SIZE)
+        })?;
+        client.stop("hold")?;
+
+        // The pod is killed with data that only the client's cache has.
+        client.vm.run(
+            "mkfifo /run/input
+            cat <>/run/input >/pod/unsynced & echo $! >/run/pod.pid
+            until [ $(</proc/$!/comm) = cat ]; do sleep 0.1; done",
+        )?;
+        server.cut_power()?;
+        client.vm.run("echo unsynced >/run/input")?;
+        let stats = client.stats()?;
+        ensure!(
+            stats
+                .volume_condition
+                .as_ref()
+                .is_some_and(|condition| condition.abnormal),
+            "{stats:?}"
+        );
+        client.vm.run("kill -KILL $(</run/pod.pid)")?;
+        client.unmount()?;
+        client.unmount()?;
+        client.vm.power_off()
+    })
+}
