@@ -1,4 +1,4 @@
-//! A minimal generic netlink client for one family: acknowledged requests and multicast notifications.
+//! A minimal netlink client: acknowledged requests, dumps, and the notifications of a generic netlink family.
 //!
 //! It communicates only with the kernel. Every wait has a timeout, and a malformed message causes an error,
 //! never a panic.
@@ -11,7 +11,8 @@ use nix::libc;
 use rustix::io::Errno;
 use rustix::net::netlink::{self, SocketAddrNetlink};
 use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with, sockopt,
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with,
+    sockopt,
 };
 
 /// Timeout for a response. The kernel normally responds immediately, but may wait for a lock that is held
@@ -26,6 +27,7 @@ const MESSAGE_HEADER: usize = 16;
 const COMMAND_HEADER: usize = 4;
 const ATTRIBUTE_HEADER: usize = 4;
 const ERROR: u16 = 2;
+const DONE: u16 = 3;
 const REQUEST_AND_ACK: u16 = 1 | 4;
 /// Flag in an attribute's type field: the payload consists of attributes. The mask below removes such flags.
 const NESTED: u16 = 0x8000;
@@ -51,6 +53,11 @@ impl Attributes {
         self.0.extend_from_slice(&kind.to_ne_bytes());
         self.0.extend_from_slice(bytes);
         self.0.resize(self.0.len().next_multiple_of(4), 0);
+    }
+
+    pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
+        self.add(kind, value);
+        self
     }
 
     pub(crate) fn u32(mut self, kind: u16, value: u32) -> Self {
@@ -122,28 +129,99 @@ pub(crate) struct Family {
     pub(crate) max_attribute: u32,
 }
 
+/// A netlink socket of any protocol.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    fd: OwnedFd,
+    sequence: u32,
+}
+
+impl Connection {
+    /// `None` selects the routing protocol.
+    pub(crate) fn open(protocol: Option<Protocol>) -> io::Result<Self> {
+        let fd = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            protocol,
+        )?;
+        bind(&fd, &SocketAddrNetlink::new(0, 0))?;
+        sockopt::set_socket_timeout(&fd, sockopt::Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
+        Ok(Self { fd, sequence: 0 })
+    }
+
+    /// Sends a request. Returns the bodies of the responses up to its acknowledgement, or to the end of a dump.
+    pub(crate) fn request(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        header: &[u8],
+        attributes: &Attributes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let length = MESSAGE_HEADER + header.len() + attributes.0.len();
+        let mut message = Vec::with_capacity(length);
+        message.extend_from_slice(&u32::try_from(length).map_err(io::Error::other)?.to_ne_bytes());
+        message.extend_from_slice(&kind.to_ne_bytes());
+        message.extend_from_slice(&(REQUEST_AND_ACK | flags).to_ne_bytes());
+        message.extend_from_slice(&self.sequence.to_ne_bytes());
+        message.extend_from_slice(&0_u32.to_ne_bytes());
+        message.extend_from_slice(header);
+        message.extend_from_slice(&attributes.0);
+        send(&self.fd, &message, SendFlags::empty())?;
+        let mut responses = Vec::new();
+        for _ in 0..MAX_MESSAGES {
+            for message in self.receive()? {
+                if message.sequence != self.sequence {
+                    continue;
+                }
+                if !matches!(message.kind, ERROR | DONE) {
+                    responses.push(message.body);
+                    continue;
+                }
+                return match u32_at(&message.body, 0).ok_or_else(malformed)?.cast_signed() {
+                    0 => Ok(responses),
+                    error => Err(io::Error::from_raw_os_error(error.wrapping_neg())),
+                };
+            }
+        }
+        Err(malformed())
+    }
+
+    fn receive(&self) -> io::Result<Vec<Message>> {
+        let mut buffer = vec![0_u8; RECEIVE_BUFFER_SIZE];
+        let count = loop {
+            match recv(&self.fd, buffer.as_mut_slice(), RecvFlags::empty()) {
+                Err(Errno::INTR) => {}
+                other => break other?.1,
+            }
+        };
+        let mut bytes = buffer.get(..count).ok_or_else(malformed)?;
+        let mut found = Vec::new();
+        while let (Some(length), Some(kind), Some(sequence)) =
+            (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, 8))
+        {
+            let length = usize::try_from(length).unwrap_or(usize::MAX);
+            let body = bytes.get(MESSAGE_HEADER..length).ok_or_else(malformed)?.to_vec();
+            found.push(Message { kind, sequence, body });
+            bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+        Ok(found)
+    }
+}
+
 /// A generic netlink socket for one family.
 #[derive(Debug)]
 pub(crate) struct Socket {
-    fd: OwnedFd,
-    sequence: u32,
+    connection: Connection,
     pub(crate) family: Family,
 }
 
 impl Socket {
     /// Opens a socket for the named family. Returns `None` if the family is not registered in the kernel.
     pub(crate) fn open(name: &str) -> io::Result<Option<Self>> {
-        let fd = socket_with(
-            AddressFamily::NETLINK,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC,
-            Some(netlink::GENERIC),
-        )?;
-        bind(&fd, &SocketAddrNetlink::new(0, 0))?;
-        sockopt::set_socket_timeout(&fd, sockopt::Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
         let mut socket = Self {
-            fd,
-            sequence: 0,
+            connection: Connection::open(Some(netlink::GENERIC))?,
             family: Family {
                 id: CONTROL,
                 group: None,
@@ -175,34 +253,11 @@ impl Socket {
     /// Sends a command and waits for its acknowledgement. Returns the attributes of the response, if one
     /// arrived before the acknowledgement.
     pub(crate) fn request(&mut self, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let length = MESSAGE_HEADER + COMMAND_HEADER + attributes.0.len();
-        let mut message = Vec::with_capacity(length);
-        message.extend_from_slice(&u32::try_from(length).map_err(io::Error::other)?.to_ne_bytes());
-        message.extend_from_slice(&self.family.id.to_ne_bytes());
-        message.extend_from_slice(&REQUEST_AND_ACK.to_ne_bytes());
-        message.extend_from_slice(&self.sequence.to_ne_bytes());
-        message.extend_from_slice(&0_u32.to_ne_bytes());
-        message.extend_from_slice(&[command, 1, 0, 0]);
-        message.extend_from_slice(&attributes.0);
-        send(&self.fd, &message, SendFlags::empty())?;
-        let mut response = Vec::new();
-        for _ in 0..MAX_MESSAGES {
-            for message in self.receive()? {
-                if message.sequence != self.sequence {
-                    continue;
-                }
-                if message.kind != ERROR {
-                    response = message.attributes().to_vec();
-                    continue;
-                }
-                return match u32_at(&message.body, 0).ok_or_else(malformed)?.cast_signed() {
-                    0 => Ok(response),
-                    error => Err(io::Error::from_raw_os_error(error.wrapping_neg())),
-                };
-            }
-        }
-        Err(malformed())
+        let responses = self
+            .connection
+            .request(self.family.id, 0, &[command, 1, 0, 0], attributes)?;
+        let last = responses.last().and_then(|body| body.get(COMMAND_HEADER..));
+        Ok(last.unwrap_or_default().to_vec())
     }
 
     /// Subscribes to a multicast group. The socket should not be used for commands afterwards.
@@ -212,7 +267,7 @@ impl Socket {
         // SAFETY: the option takes a `u32`, whose address and size are passed.
         let result = unsafe {
             libc::setsockopt(
-                self.fd.as_raw_fd(),
+                self.connection.fd.as_raw_fd(),
                 SOL_NETLINK,
                 ADD_MEMBERSHIP,
                 (&raw const group).cast(),
@@ -229,7 +284,7 @@ impl Socket {
     /// Sets how long [`Socket::notifications`] waits.
     pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         Ok(sockopt::set_socket_timeout(
-            &self.fd,
+            &self.connection.fd,
             sockopt::Timeout::Recv,
             Some(timeout),
         )?)
@@ -237,7 +292,7 @@ impl Socket {
 
     /// Returns the command and attributes of each received notification, or an empty list on timeout.
     pub(crate) fn notifications(&self) -> io::Result<Vec<(u8, Vec<u8>)>> {
-        let messages = match self.receive() {
+        let messages = match self.connection.receive() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Vec::new()),
             other => other?,
         };
@@ -247,27 +302,6 @@ impl Socket {
         Ok(ours
             .filter_map(|message| Some((*message.body.first()?, message.attributes().to_vec())))
             .collect())
-    }
-
-    fn receive(&self) -> io::Result<Vec<Message>> {
-        let mut buffer = vec![0_u8; RECEIVE_BUFFER_SIZE];
-        let count = loop {
-            match recv(&self.fd, buffer.as_mut_slice(), RecvFlags::empty()) {
-                Err(Errno::INTR) => {}
-                other => break other?.1,
-            }
-        };
-        let mut bytes = buffer.get(..count).ok_or_else(malformed)?;
-        let mut found = Vec::new();
-        while let (Some(length), Some(kind), Some(sequence)) =
-            (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, 8))
-        {
-            let length = usize::try_from(length).unwrap_or(usize::MAX);
-            let body = bytes.get(MESSAGE_HEADER..length).ok_or_else(malformed)?.to_vec();
-            found.push(Message { kind, sequence, body });
-            bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-        Ok(found)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! They form one binary, so that they are linked only once. A new suite needs a `mod` line here.
 
+mod addresses;
 mod common;
 mod devices;
 mod files;
