@@ -10,6 +10,7 @@ pub mod catalogue_requests;
 pub mod check;
 pub mod desired;
 pub mod freeze;
+pub mod gateway;
 mod import;
 mod mutations;
 pub mod rebuild;

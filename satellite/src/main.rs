@@ -19,6 +19,7 @@ use stor_replication::resync_queue::DEFAULT_SLOTS;
 use stor_satellite::agent::{self, AgentError, Options, ShutdownMode};
 use stor_satellite::attach::{fuse_keeper, transports};
 use stor_satellite::freeze::guard;
+use stor_satellite::gateway::job;
 use stor_satellite_control::engine_control::NbdConnection;
 use stor_satellite_server::replica_server::MAX_DATA_THREADS;
 use stor_satellite_storage::pool::disk::lsblk::ScanOptions;
@@ -59,6 +60,9 @@ enum Command {
     /// Test this machine's prerequisites and print the findings as JSON, for `storctl node check --local`.
     #[command(hide = true)]
     Check,
+    /// Change an iSCSI or NVMe/TCP target in the kernel. The satellite starts this process.
+    #[command(hide = true)]
+    ConfigureTarget,
     /// Check that the satellite responds, whether or not it can reach a controller.
     ///
     /// Exits with status 0 if the satellite's main loop answers within ten seconds.
@@ -266,9 +270,9 @@ fn controller(text: &str) -> Result<String, String> {
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     // The agent's children have no settings, and must start even while the configuration file is being edited.
-    let is_child = arguments
-        .get(1)
-        .is_some_and(|word| word == "engine" || word == "freeze" || word == "keep-fuse");
+    let is_child = arguments.get(1).is_some_and(|word| {
+        word == "engine" || word == "freeze" || word == "keep-fuse" || word == job::COMMAND
+    });
     let arguments = if is_child {
         Ok(Arguments::without_file(arguments))
     } else {
@@ -293,6 +297,7 @@ fn main() -> ExitCode {
         Command::Reset(reset) => reset.run(),
         Command::Freeze(args) => guard::run(&args).map_err(Into::into),
         Command::KeepFuse { socket } => fuse_keeper::run(&socket).map_err(Into::into),
+        Command::ConfigureTarget => return job::run(),
         Command::Check => print_findings(),
         Command::Run(run) => run_agent(*run),
         Command::Engine(engine) => run_engine(&engine),

@@ -7,6 +7,7 @@
     clippy::panic
 )]
 
+mod exported;
 mod local_socket;
 
 use std::collections::BTreeMap;

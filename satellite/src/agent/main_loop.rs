@@ -71,6 +71,7 @@ pub(super) struct Node {
     disks: Vec<Disk>,
     mounts: Vec<Mount>,
     state_space: SpaceWatch,
+    gateway: watch::Receiver<Option<proto::GatewayStatus>>,
     scan_options: ScanOptions,
     last_report: Instant,
     /// The controller's last desired state, to which its deltas apply.
@@ -114,6 +115,7 @@ impl Node {
                     .map(|desired| desired.cluster.clone())
                     .unwrap_or_default(),
             ),
+            gateway: crate::gateway::support::watch(),
             state_space: SpaceWatch::start(paths.root()),
             paths,
             store,
@@ -170,6 +172,7 @@ impl Node {
                 Some(done) = storage.recv() => Event::Storage(Box::new(done)),
                 Some((disks, mounts)) = scans.recv() => Event::Disks(disks, mounts),
                 Some(command) = commands.recv() => Event::Command(Box::new(command)),
+                Ok(()) = self.gateway.changed() => Event::Volumes,
                 () = changed.notified() => Event::Volumes,
                 () = tokio::time::sleep_until(next_poll) => Event::Tick,
             };
@@ -399,6 +402,7 @@ impl Node {
             })),
             backup_jobs: self.storage.backup_jobs(),
             freezes: self.freezes.status(),
+            gateway: self.gateway.borrow().clone(),
             ublk_exhausted: transports::is_ublk_exhausted(),
             // The session fills in the trust digest and the revoked keys.
             ..proto::Status::default()

@@ -60,6 +60,11 @@ fn idle_volumes(paths: &Paths, devices: &KernelDevices) -> Result<Volumes, Devic
     let mut volumes: Volumes = leftovers.map(|volume| (volume, None)).collect();
     volumes.extend(running.into_iter().map(|(volume, engine)| (volume, Some(engine))));
     for (volume, engine) in &volumes {
+        if let Some(name) = crate::gateway::exported_as(paths, *volume) {
+            return Err(DeviceError::Busy(format!(
+                "exported as {name} (delete or move the target, or reboot this node)"
+            )));
+        }
         let socket = paths.nbd_socket(*volume);
         match devices.device(*volume)? {
             Some((device, _)) => check_device(&device)?,

@@ -14,6 +14,7 @@ mod preparation;
 mod proposals;
 mod report;
 mod steps;
+mod target;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -44,6 +45,7 @@ use super::{Context, Wanted, drbd_link};
 use crate::catalogue_requests::Reply;
 use crate::desired::DesiredEngine;
 use crate::desired::volume_row::Volume;
+use crate::gateway::VolumeTarget;
 
 /// A device operation is reported as slow after this time.
 const SLOW_DEVICE_THRESHOLD: Duration = Duration::from_secs(10);
@@ -177,6 +179,7 @@ pub(super) struct VolumeTask {
     running: Option<Running>,
     change: ChangeState,
     drbd: DrbdState,
+    target: VolumeTarget,
     failures: u32,
     not_before: Instant,
     /// Why the last engine failed to start or exited unexpectedly.
@@ -244,6 +247,7 @@ impl VolumeTask {
         let drbd = DrbdState::new(drbd_link::is_recorded(&context.paths, volume));
         let dead_links = context.devices.dead_links();
         Self {
+            target: target::load(&context, volume),
             context,
             volume,
             desired,
@@ -316,7 +320,7 @@ impl VolumeTask {
                 self.sync_configuration();
                 let change_due = self.advance_change(now);
                 self.stop_unneeded_keeper();
-                match next_step::next(&self.facts(), now) {
+                match self.after_target(next_step::next(&self.facts(), now)) {
                     Step::Wait(until) => {
                         let drbd_due = self.advance_drbd(now);
                         break [until, change_due, drbd_due].into_iter().flatten().min();
@@ -373,6 +377,7 @@ impl VolumeTask {
             result = self.key.next_result() => Event::Key(result),
             Some(Ok(prepared)) = self.change.preparation.join_next() => Event::Prepared(prepared),
             Some(event) = self.drbd.next_event() => Event::Drbd(event),
+            Some(()) = self.target.changed() => Event::Timer,
             index = next_dead_link(&mut self.dead_links) => Event::LinkDead(index),
             () = sleep_until_some(self.dial_at) => Event::Dial,
             () = sleep_until_some(wake) => Event::Timer,

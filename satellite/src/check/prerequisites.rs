@@ -100,6 +100,7 @@ pub(super) fn check(
             );
             program_finding(needs, program, result.err())
         }));
+        findings.extend(crate::gateway::support::probe().into_iter().map(target_finding));
     }
     findings.extend(host_policy::selinux());
     findings
@@ -150,6 +151,20 @@ fn transport_findings(
         ));
     }
     findings
+}
+
+fn target_finding(
+    TransportProbe {
+        name,
+        available,
+        remedy,
+    }: TransportProbe,
+) -> NodeFinding {
+    if available {
+        return NodeFinding::passed("target", &name, format!("{name} is available"));
+    }
+    let message = format!("{name} is not available; only gateways of targets need it");
+    NodeFinding::new("target", &name, CheckResult::Warning, message, remedy)
 }
 
 /// LVM loads the module when it activates a thin pool, so a module that can be loaded is enough.

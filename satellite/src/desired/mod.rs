@@ -17,6 +17,7 @@ use stor_satellite_storage::pool::lvm::{Device, ThinSpec};
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::{Kind, PoolSpec};
 
+use crate::gateway::DesiredTarget;
 use snapshots::{DesiredSnapshotReplica, Source};
 use volume_row::{RowError, Volume};
 
@@ -148,7 +149,7 @@ pub struct DesiredEngine {
     /// The type of file system to create if the volume has never been used. Set only with `drbd_name`.
     pub filesystem: Option<String>,
     /// The target that exports the device.
-    pub target: Option<proto::Target>,
+    pub target: Option<DesiredTarget>,
     /// The volume to serve.
     pub volume: Volume,
 }
@@ -372,7 +373,7 @@ fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowE
         transport,
         snapshot,
         freeze: from.freeze,
-        target: from.target,
+        target: from.target.map(DesiredTarget::decode),
         scrub,
         read_only: from.read_only,
         limits: Limits {

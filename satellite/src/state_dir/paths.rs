@@ -121,6 +121,11 @@ impl Paths {
         self.engines().join(volume.to_string())
     }
 
+    /// The file that names a volume's target while it may exist in the kernel.
+    pub fn target(&self, volume: VolumeId) -> PathBuf {
+        self.engine(volume).join("target.json")
+    }
+
     /// The directory for an engine's sockets. It is usually the engine's directory.
     pub fn engine_sockets(&self, volume: VolumeId) -> PathBuf {
         self.sockets.join(volume.to_string())

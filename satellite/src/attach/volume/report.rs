@@ -99,7 +99,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         device_size: (task.device_path.is_some() && task.fixed_size_reason.is_empty())
             .then_some(task.device_size),
         system_error: task.device_error.clone(),
-        target: None,
+        target: task.target.status(),
     })
 }
 
@@ -198,6 +198,7 @@ fn without_engine(task: &VolumeTask, stopping: bool) -> Option<String> {
     let ours = secondary || owner == Some(task.context.node.as_str());
     if stopping {
         let remains = ours
+            || !task.target.is_absent()
             || match task.device {
                 Device::None => false,
                 // Without an error, the first lookup has not finished yet.
