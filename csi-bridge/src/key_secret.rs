@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use tonic::Status;
 
 /// The entries that may hold the passphrase. The second is Longhorn's, so that its Secrets keep working.
-const ENTRIES: [&str; 2] = ["key", "CRYPTO_KEY_VALUE"];
+pub(crate) const ENTRIES: [&str; 2] = ["key", "CRYPTO_KEY_VALUE"];
 
 /// Returns the passphrase in the Secret of a call. `role` is the prefix of the StorageClass parameters that
 /// name the Secret.

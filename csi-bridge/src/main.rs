@@ -8,11 +8,13 @@
 //! Both plugins are stateless: a retried call is answered from the current state of the system.
 
 mod controller;
+mod export;
 mod failover;
 mod fields;
 mod identity;
 mod key_secret;
 mod kubernetes;
+mod nfs;
 mod node;
 mod operation_lock;
 mod probe;
@@ -29,6 +31,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use futures_util::future::OptionFuture;
 use stor_api::client::{Client, Options, SetupError};
 use stor_api::name;
 use stor_config::Arguments;
@@ -36,7 +39,9 @@ use stor_host::logging;
 use stor_input::duration;
 
 use crate::controller::ApiClient;
+use crate::export::{Exports, Reconciler};
 use crate::failover::Failover;
+use crate::kubernetes::Cluster;
 
 /// Number of runtime threads. Two are enough because calls spend most of their time waiting.
 const WORKERS: usize = 2;
@@ -70,6 +75,11 @@ enum Command {
     /// Mount volumes. Runs on every node, next to the satellite.
     #[command(after_help = "Example:\n  stor-csi node --endpoint unix:///csi/csi.sock")]
     Node(NodeArgs),
+    /// Export one ReadWriteMany volume over NFS. Runs in a pod that the controller plugin creates.
+    #[command(
+        after_help = "Example:\n  stor-csi nfs-server --volume kc1.shared --satellite local.sock --clients-file clients"
+    )]
+    NfsServer(node::nfs_server::ServerArgs),
     /// Check that a running driver answers on its socket within five seconds. Succeeds even if the Stor
     /// cluster is unreachable, and so suits a liveness probe.
     #[command(after_help = "Example:\n  stor-csi probe --endpoint unix:///csi/csi.sock")]
@@ -122,6 +132,8 @@ struct ControllerArgs {
     /// Move pods away from nodes that Kubernetes and Stor both see as down. Uses the pod's service account.
     #[arg(long, env = "STOR_FAILOVER")]
     failover: bool,
+    #[command(flatten)]
+    nfs: export::Settings,
     /// Enable zone topology: if a class keeps the replicas in one zone, create them in the zone of the pod.
     #[arg(long, env = "STOR_TOPOLOGY")]
     topology: bool,
@@ -212,7 +224,7 @@ fn main() -> ExitCode {
 fn check(command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Controller(args) => client(args).map(drop),
-        Command::Node(_) | Command::Probe(_) => Ok(()),
+        Command::Node(_) | Command::NfsServer(_) | Command::Probe(_) => Ok(()),
     }
 }
 
@@ -238,25 +250,8 @@ fn run(command: Command) -> anyhow::Result<()> {
         .context("cannot start the runtime")?;
     let result = runtime.block_on(async {
         match command {
-            Command::Controller(args) => {
-                let client = client(&args)?;
-                let options = controller::Options {
-                    fence_timeout: Duration::from_secs(args.cut_off_seconds),
-                    topology: args.topology,
-                    max_volumes: Some(args.max_volumes).filter(|max| *max > 0),
-                };
-                let Common { socket, driver } = &args.common;
-                let controller = controller::Controller::new(client.clone(), args.tenant.clone(), options);
-                let serving = serve::controller(&socket.endpoint, driver, controller);
-                if !args.failover {
-                    return serving.await;
-                }
-                let failover = Failover::new(client, driver, &args.tenant)?;
-                tokio::select! {
-                    result = serving => result,
-                    never = failover.run() => match never {},
-                }
-            }
+            Command::Controller(args) => Box::pin(run_controller(args)).await,
+            Command::NfsServer(args) => Box::pin(node::nfs_server::run(args)).await,
             Command::Node(args) => {
                 let limits = node::Limits {
                     volumes: args.max_volumes,
@@ -273,6 +268,42 @@ fn run(command: Command) -> anyhow::Result<()> {
     // unresponsive.
     runtime.shutdown_background();
     result
+}
+
+async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
+    let stor = client(&args)?;
+    let options = controller::Options {
+        fence_timeout: Duration::from_secs(args.cut_off_seconds),
+        topology: args.topology,
+        max_volumes: Some(args.max_volumes).filter(|max| *max > 0),
+    };
+    let Common { socket, driver } = &args.common;
+    let controller =
+        |exports| controller::Controller::new(stor.clone(), args.tenant.clone(), options, exports);
+    if !args.failover && args.nfs.pod.is_none() {
+        return serve::controller(&socket.endpoint, driver, controller(None)).await;
+    }
+    let cluster = &Cluster::new(driver, &args.tenant)?;
+    let exports = args
+        .nfs
+        .pod
+        .is_some()
+        .then(|| Exports::new(&cluster.client, driver));
+    let controller = controller(exports.clone());
+    let reconciler = exports
+        .clone()
+        .map(|exports| Reconciler::new(cluster, controller.clone(), exports, args.nfs));
+    let failover = Failover {
+        cluster,
+        stor,
+        exports,
+    };
+    tokio::select! {
+        result = serve::controller(&socket.endpoint, driver, controller) => result,
+        never = cluster.run() => match never {},
+        never = failover.run(), if args.failover => match never {},
+        Some(never) = OptionFuture::from(reconciler.map(Reconciler::run)) => match never {},
+    }
 }
 
 #[cfg(test)]

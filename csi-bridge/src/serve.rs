@@ -44,20 +44,28 @@ pub(crate) async fn node(endpoint: &Path, driver: &str, node: Node) -> anyhow::R
 
 async fn serve(endpoint: &Path, router: Router) -> anyhow::Result<()> {
     let listener = listen(endpoint).with_context(|| format!("cannot listen on {}", endpoint.display()))?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let terminated = termination()?;
     tracing::info!(socket = %endpoint.display(), version = env!("CARGO_PKG_VERSION"), "listening");
     let shutdown = async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
+        terminated.await;
         tracing::info!("shutting down after the calls in progress complete");
     };
     router
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown)
         .await?;
     Ok(())
+}
+
+/// Returns a future that completes at SIGTERM or SIGINT.
+pub(crate) fn termination() -> io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
 }
 
 /// Binds the socket, after removing any stale socket file left by a killed process.

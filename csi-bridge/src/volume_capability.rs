@@ -23,6 +23,8 @@ pub(crate) struct Access {
     pub(crate) read_only: bool,
     /// The volume may be attached on several nodes at once.
     pub(crate) shared: bool,
+    /// Several nodes write to the file system, so they mount it over NFS.
+    pub(crate) exported: bool,
     /// The volume may be published at several target paths on one node.
     pub(crate) multiple_targets: bool,
 }
@@ -74,19 +76,20 @@ impl Access {
             Mode::MultiNodeReaderOnly => (true, true),
             Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => (false, true),
         };
-        if mount.is_some() && shared && !read_only {
-            return Err(Status::invalid_argument(
-                "a file system can be mounted read-write on only one node at a time: ReadWriteMany \
-                 requires volumeMode: Block and an application that supports multiple writers",
-            ));
-        }
+        let exported = mount.is_some() && shared && !read_only;
         let read_only = read_only || mount.as_ref().is_some_and(Mount::is_read_only);
         Ok(Self {
             mount,
             read_only,
             shared,
+            exported,
             multiple_targets: !matches!(mode, Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter),
         })
+    }
+
+    /// The file system, if it is mounted over NFS.
+    pub(crate) fn exported_mount(&self) -> Option<&Mount> {
+        self.mount.as_ref().filter(|_| self.exported)
     }
 
     /// Adds the mount options in the volume context. Those of the capability come last and so take precedence.
@@ -138,19 +141,18 @@ mod tests {
     }
 
     #[test]
-    fn multi_node_writers_require_a_block_volume() {
+    fn only_file_systems_with_multi_node_writers_are_exported() {
         assert!(parse_access(true, Mode::MultiNodeMultiWriter).unwrap().shared);
         assert!(parse_access(false, Mode::MultiNodeReaderOnly).unwrap().read_only);
-        for mode in [
-            Mode::MultiNodeMultiWriter,
-            Mode::MultiNodeSingleWriter,
-            Mode::Unknown,
-        ] {
-            assert_eq!(
-                parse_access(false, mode).unwrap_err().code(),
-                tonic::Code::InvalidArgument
-            );
+        for mode in [Mode::MultiNodeMultiWriter, Mode::MultiNodeSingleWriter] {
+            assert!(parse_access(false, mode).unwrap().exported);
+            assert!(!parse_access(true, mode).unwrap().exported);
         }
+        assert!(!parse_access(false, Mode::MultiNodeReaderOnly).unwrap().exported);
+        assert_eq!(
+            parse_access(false, Mode::Unknown).unwrap_err().code(),
+            tonic::Code::InvalidArgument
+        );
         assert_eq!(
             parse_access(false, Mode::SingleNodeWriter)
                 .unwrap()

@@ -64,9 +64,21 @@ impl Controller {
         let node = required(&request.node_id, "node_id")?;
         let access = Access::of(request.volume_capability.as_ref())?;
         let volume = self.volume(id).await?;
-        self.pending_detaches.forget(id, node);
         self.client().node(node).await.map_err(|error| status(&error))?;
         let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
+        if let Some(mount) = access
+            .clone()
+            .with_context(&request.volume_context)
+            .exported_mount()
+        {
+            return self.admit(request, mount, until).await;
+        }
+        if self.export(id).await?.is_some() {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} is in use as a ReadWriteMany file system; stop those pods first"
+            )));
+        }
+        self.pending_detaches.forget(id, node);
         let replays_journal = !request.readonly && may_replay_journal(&access, &volume.attachments, node);
         let read_only = (request.readonly || access.read_only) && !replays_journal;
         let spec = AttachmentSpec {
@@ -160,6 +172,9 @@ impl Controller {
             return Ok(());
         }
         let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
+        if self.export(id).await?.is_some() {
+            return self.revoke(id, node, until).await;
+        }
         let nodes = if node.is_empty() {
             match self.client().volume(id).await {
                 Ok(volume) => volume
@@ -179,7 +194,7 @@ impl Controller {
         Ok(())
     }
 
-    async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
+    pub(crate) async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
         self.request_detach(id, node, false).await?;
         let since = self.pending_detaches.record_request(id, node, Instant::now());
         let mut fenced = false;

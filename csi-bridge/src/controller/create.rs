@@ -26,7 +26,6 @@ use super::volumes::reason;
 use super::{Controller, names};
 use crate::fields::{MKFS_OPTIONS, MOUNT_OPTIONS, ZONE, signed};
 use crate::status_codes::status;
-use crate::volume_capability::Access;
 use crate::wait::Poller;
 
 /// Volume size used when the request specifies none.
@@ -39,7 +38,7 @@ impl Controller {
         until: Instant,
     ) -> Result<csi::Volume, Status> {
         let name = names::volume(&self.tenant, &request.name)?;
-        let access = Access::all(&request.volume_capabilities)?;
+        let access = self.supported(&request.volume_capabilities)?;
         let mut parameters = Parameters::of(&request.parameters)?;
         parameters.check_file_system(&access)?;
         let range = fit_file_system(

@@ -17,6 +17,7 @@ mod class;
 mod compatibility_tests;
 mod create;
 mod encryption;
+mod exports;
 mod group_snapshots;
 mod migrated_parameters;
 mod modify;
@@ -38,11 +39,11 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::api_client::ApiClient;
 use self::backup_id::BackupId;
+use crate::export::Exports;
 use crate::fields::required;
 use crate::identity::Health;
 use crate::operation_lock::OperationLocks;
 use crate::status_codes::status;
-use crate::volume_capability::Access;
 use crate::wait::deadline;
 
 const CAPABILITIES: [Type; 15] = [
@@ -81,24 +82,27 @@ pub(crate) struct Controller {
     /// The tenant that owns the volumes. Its name is the prefix of their names.
     tenant: String,
     options: Options,
+    /// Absent if `ReadWriteMany` file systems are turned off.
+    exports: Option<Exports>,
     pending_detaches: attach::PendingDetaches,
     reported_failures: backup_jobs::ReportedFailures,
     locks: OperationLocks,
 }
 
 impl Controller {
-    pub(crate) fn new(api: ApiClient, tenant: String, options: Options) -> Self {
+    pub(crate) fn new(api: ApiClient, tenant: String, options: Options, exports: Option<Exports>) -> Self {
         Self {
             api,
             tenant,
             options,
+            exports,
             pending_detaches: attach::PendingDetaches::default(),
             reported_failures: backup_jobs::ReportedFailures::default(),
             locks: OperationLocks::default(),
         }
     }
 
-    fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         self.api.current()
     }
 }
@@ -177,7 +181,7 @@ impl csi::controller_server::Controller for Controller {
             return Err(Status::invalid_argument("volume_capabilities is missing"));
         }
         self.volume(volume).await?;
-        let response = match Access::all(&request.volume_capabilities) {
+        let response = match self.supported(&request.volume_capabilities) {
             Ok(_) => csi::ValidateVolumeCapabilitiesResponse {
                 confirmed: Some(csi::validate_volume_capabilities_response::Confirmed {
                     volume_context: request.volume_context,
@@ -292,7 +296,7 @@ impl csi::controller_server::Controller for Controller {
             .await?;
         Ok(Response::new(csi::ControllerGetVolumeResponse {
             status: Some(csi::controller_get_volume_response::VolumeStatus {
-                published_node_ids: volumes::nodes(&volume),
+                published_node_ids: volumes::nodes(&volume, &self.nfs_clients().await?),
                 volume_condition: Some(volumes::condition(&volume)),
             }),
             volume: Some(volumes::to_csi_volume(&volume)),

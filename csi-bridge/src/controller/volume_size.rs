@@ -123,6 +123,7 @@ mod tests {
                 }),
                 read_only: false,
                 shared: false,
+                exported: false,
                 multiple_targets: false,
             };
             let fitted = fit_file_system(Some(given), &[access], is_copy);

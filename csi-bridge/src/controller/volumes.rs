@@ -1,5 +1,7 @@
 //! Volume lookup, expansion, listing and deletion.
 
+use std::collections::BTreeMap;
+
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{Volume, VolumeChange, VolumeState};
 use stor_proto::csi;
@@ -12,6 +14,7 @@ use super::volume_size::bytes;
 use super::{Controller, names};
 use crate::fields::{required, signed};
 use crate::status_codes::{expansion_status, ignore_not_found, status};
+use crate::volume_capability::Access;
 use crate::wait::Poller;
 
 impl Controller {
@@ -80,9 +83,11 @@ impl Controller {
                 Some(csi::volume_capability::AccessType::Block(_))
             )
         });
+        // An NFS server expands its file system by itself.
+        let exported = Access::of(request.volume_capability.as_ref()).is_ok_and(|access| access.exported);
         Ok(csi::ControllerExpandVolumeResponse {
             capacity_bytes: signed(bytes),
-            node_expansion_required: mounted,
+            node_expansion_required: mounted && !exported,
         })
     }
 
@@ -149,10 +154,11 @@ impl Controller {
         let (page, next_token) = page(volumes, request.max_entries, &request.starting_token, |volume| {
             &volume.name
         })?;
+        let nfs_clients = self.nfs_clients().await?;
         let entry = |volume: &Volume| csi::list_volumes_response::Entry {
             volume: Some(to_csi_volume(volume)),
             status: Some(csi::list_volumes_response::VolumeStatus {
-                published_node_ids: nodes(volume),
+                published_node_ids: nodes(volume, &nfs_clients),
                 volume_condition: Some(condition(volume)),
             }),
         };
@@ -228,9 +234,10 @@ pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     }
 }
 
-/// Returns the nodes on which the volume is attached.
-pub(super) fn nodes(volume: &Volume) -> Vec<String> {
-    volume.attachments.iter().map(|one| one.node.clone()).collect()
+/// Returns the nodes to which the volume is published. The node of an NFS server is not among them.
+pub(super) fn nodes(volume: &Volume, nfs_clients: &BTreeMap<String, Vec<String>>) -> Vec<String> {
+    let attached = || volume.attachments.iter().map(|one| one.node.clone()).collect();
+    nfs_clients.get(&volume.name).cloned().unwrap_or_else(attached)
 }
 
 /// Returns the health of the volume as a CSI volume condition.

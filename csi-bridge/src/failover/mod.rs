@@ -7,7 +7,6 @@
 //! Each step is derived from the current state, so another leader can continue after a crash. The marks are
 //! stored on the Node: if it returns midway, they identify the pods that would be left with dead volumes.
 
-mod nodes;
 mod plan;
 mod step;
 mod verdict;
@@ -19,15 +18,14 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client, Resource as _};
-use tokio::sync::watch;
+use kube::{Api, Resource as _};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::nodes::Summaries;
 use self::plan::Plan;
 use self::verdict::{History, Report, Verdict};
 use crate::controller::ApiClient;
-use crate::kubernetes::{self, election::Election};
+use crate::export::Exports;
+use crate::kubernetes::{self, Cluster};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Steps for a node become rarer while they change nothing, up to this interval.
@@ -36,12 +34,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_CONCURRENT_STEPS: usize = 4;
 
 /// The failover controller.
-pub(crate) struct Failover {
-    kubernetes: Client,
-    election: Election,
-    stor: ApiClient,
-    driver: String,
-    tenant: String,
+pub(crate) struct Failover<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) stor: ApiClient,
+    pub(crate) exports: Option<Exports>,
 }
 
 /// The steps for one node since its verdict last changed.
@@ -52,29 +48,9 @@ struct Progress {
     next_step: Instant,
 }
 
-impl Failover {
-    pub(crate) fn new(stor: ApiClient, driver: &str, tenant: &str) -> anyhow::Result<Self> {
-        let kubernetes = kubernetes::client()?;
-        Ok(Self {
-            election: Election::new(kubernetes.clone(), driver),
-            kubernetes,
-            stor,
-            driver: driver.to_owned(),
-            tenant: tenant.to_owned(),
-        })
-    }
-
+impl Failover<'_> {
     /// Runs for as long as the process does. Cancel-safe.
     pub(crate) async fn run(&self) -> Infallible {
-        let (api, known) = (self.nodes(), watch::Sender::default());
-        tokio::select! {
-            never = Box::pin(self.election.run()) => never,
-            never = Box::pin(nodes::follow(&api, &self.driver, &known)) => never,
-            never = Box::pin(self.reconcile(&known)) => never,
-        }
-    }
-
-    async fn reconcile(&self, known: &watch::Sender<Summaries>) -> Infallible {
         let mut history = History::default();
         let mut active = BTreeMap::<String, Progress>::new();
         let mut has_answered = true;
@@ -99,9 +75,11 @@ impl Failover {
                     )
                 })
                 .collect();
-            let (now, nodes) = (Instant::now(), known.borrow().clone());
-            let mut verdicts = history.judge(now, &nodes, |name| reports.get(&self.stor_name(name)).cloned());
-            if !has_answered || !self.election.is_leader() {
+            let (now, nodes) = (Instant::now(), self.cluster.nodes());
+            let mut verdicts = history.judge(now, &nodes, |name| {
+                reports.get(&self.cluster.stor_name(name)).cloned()
+            });
+            if !has_answered || !self.cluster.election.is_leader() {
                 continue;
             }
             verdicts.retain(|name, verdict| {
@@ -144,19 +122,19 @@ impl Failover {
             let node = self.nodes().get(name).await?.object_ref(&());
             let message =
                 "Stor moves no pods from this node, because most nodes are down. Check the network.";
-            kubernetes::warn(&self.kubernetes, &node, "FailoverSuspended", message.to_owned()).await;
+            kubernetes::warn(
+                &self.cluster.client,
+                &node,
+                "FailoverSuspended",
+                message.to_owned(),
+            )
+            .await;
         }
         (progress.plan, progress.last_change) = (plan, Instant::now());
         Ok(())
     }
 
     fn nodes(&self) -> Api<Node> {
-        Api::all(self.kubernetes.clone())
-    }
-
-    /// Returns the name under which the node's satellite has joined. The CSINode has it too, but loses it when
-    /// the node plugin stops.
-    fn stor_name(&self, node: &str) -> String {
-        stor_api::name::of_machine(&format!("{}.{node}", self.tenant))
+        Api::all(self.cluster.client.clone())
     }
 }

@@ -12,15 +12,15 @@ use stor_api::client::Error;
 use stor_api::objects::NodeState;
 
 use super::Failover;
-use super::nodes::{Summary, mark_annotation};
 use super::plan::{self, Facts, Plan};
 use super::verdict::Verdict;
 use super::workload::{self, Workload};
+use crate::kubernetes::nodes::{Summary, mark_annotation};
 use crate::kubernetes::{is_outdated, warn};
 
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 
-impl Failover {
+impl Failover<'_> {
     /// Returns the plan that was carried out, or `None` if the node changed meanwhile. `previous` keeps events
     /// from being repeated. Cancel-safe.
     pub(super) async fn step(
@@ -30,12 +30,12 @@ impl Failover {
         previous: &Plan,
     ) -> anyhow::Result<Option<Plan>> {
         let node = self.nodes().get(name).await?;
-        let summary = Summary::of(&node, &self.driver);
+        let summary = Summary::of(&node, &self.cluster.driver);
         if summary.not_ready_since.is_none() != (verdict == Verdict::Ready) {
             return Ok(None);
         }
         let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
-        let mut pods = Api::<Pod>::all(self.kubernetes.clone())
+        let mut pods = Api::<Pod>::all(self.cluster.client.clone())
             .list(&on_node)
             .await?
             .items;
@@ -43,11 +43,14 @@ impl Failover {
         let facts = self.facts(&node, summary, verdict, &pods).await?;
         let plan = plan::decide(&facts);
 
-        let stor_node = self.stor_name(name);
+        let stor_node = self.cluster.stor_name(name);
         if !plan.fence.is_empty() && self.stor.current().node(&stor_node).await?.state != NodeState::Offline {
             return Ok(None);
         }
-        ensure!(self.election.is_leader(), "this pod is no longer the leader");
+        ensure!(
+            self.cluster.election.is_leader(),
+            "this pod is no longer the leader"
+        );
         let acts = !(plan.fence.is_empty() && plan.release.is_empty() && plan.evict.is_empty());
         if acts || plan.marked != facts.marked {
             match self.update_node(&node, &plan).await {
@@ -70,7 +73,7 @@ impl Failover {
                 ),
                 Err(error) => format!("The node is down, but Stor {error:#}"),
             };
-            warn(&self.kubernetes, &node.object_ref(&()), "Fencing", message).await;
+            warn(&self.cluster.client, &node.object_ref(&()), "Fencing", message).await;
         }
         Ok(Some(plan))
     }
@@ -91,8 +94,13 @@ impl Failover {
             .flat_map(|pod| &pod.volumes)
             .chain(&in_use)
             .collect();
-        let (stor, stor_node) = (&self.stor.current(), &self.stor_name(&node.name_any()));
+        let (stor, stor_node) = (&self.stor.current(), &self.cluster.stor_name(&node.name_any()));
         let detached = all(volumes.into_iter().map(|name| async move {
+            if let Some(exports) = &self.exports
+                && let Some(export) = exports.get(name).await?
+            {
+                return Ok((!export.record.may_admit(stor_node)).then(|| name.clone()));
+            }
             match stor.volume(name).await {
                 // Stor lists a fenced node until the fence is in effect.
                 Ok(volume) => Ok(volume
@@ -117,8 +125,8 @@ impl Failover {
 
     async fn workload(&self, pod: &Pod, node: &Summary) -> anyhow::Result<Workload> {
         let namespace = pod.namespace().unwrap_or_default();
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.kubernetes.clone(), &namespace);
-        let volumes = Api::<PersistentVolume>::all(self.kubernetes.clone());
+        let claims = Api::<PersistentVolumeClaim>::namespaced(self.cluster.client.clone(), &namespace);
+        let volumes = Api::<PersistentVolume>::all(self.cluster.client.clone());
         let mut handles = BTreeMap::new();
         for name in workload::claims(pod) {
             if let Some(bound) = claims
@@ -126,7 +134,7 @@ impl Failover {
                 .await?
                 .and_then(|claim| claim.spec?.volume_name)
                 && let Some(source) = volumes.get_opt(&bound).await?.and_then(|volume| volume.spec?.csi)
-                && source.driver == self.driver
+                && source.driver == self.cluster.driver
             {
                 handles.insert(name, source.volume_handle);
             }
@@ -137,7 +145,7 @@ impl Failover {
     /// Returns the Stor volume of an entry in a Node's `volumesInUse`.
     fn handle<'a>(&self, entry: &'a str) -> Option<&'a str> {
         let (driver, handle) = entry.strip_prefix("kubernetes.io/csi/")?.split_once('^')?;
-        (driver == self.driver).then_some(handle)
+        (driver == self.cluster.driver).then_some(handle)
     }
 
     /// Stores the marks and releases volumes. Fails if the Node has changed, as it does when its kubelet returns.
@@ -156,7 +164,7 @@ impl Failover {
         let patch = Patch::Merge(json!({
             "metadata": {
                 "resourceVersion": node.resource_version(),
-                "annotations": {mark_annotation(&self.driver): marked},
+                "annotations": {mark_annotation(&self.cluster.driver): marked},
             },
             "status": {"volumesInUse": in_use},
         }));
@@ -167,6 +175,13 @@ impl Failover {
     }
 
     async fn fence(&self, volume: &str, node: &str) -> anyhow::Result<()> {
+        // The node is an NFS client. An attachment there belongs to the server, which has its own failover.
+        if let Some(exports) = &self.exports
+            && let Some(mut export) = exports.get(volume).await?
+        {
+            export.record.clients.remove(node);
+            return exports.store(&mut export).await.map(drop);
+        }
         match self.stor.current().detach(volume, node, true).await {
             Err(Error::NotFound { .. }) => Ok(()),
             result => result.with_context(|| format!("cannot fence volume {volume}")),
@@ -182,7 +197,13 @@ impl Failover {
                 "Node {node} is down, but the pod stays because {exclusion}. To release it, make sure that the \
                  node is off and give it the taint node.kubernetes.io/out-of-service."
             );
-            warn(&self.kubernetes, &pod.object_ref(&()), "FailoverSkipped", message).await;
+            warn(
+                &self.cluster.client,
+                &pod.object_ref(&()),
+                "FailoverSkipped",
+                message,
+            )
+            .await;
         }
         let (grace_period_seconds, cause) = if plan.evict.contains(&uid) {
             (Some(0), "is down and fenced from its volumes")
@@ -200,13 +221,13 @@ impl Failover {
             }),
             ..DeleteParams::default()
         };
-        let pods = Api::<Pod>::namespaced(self.kubernetes.clone(), &pod.namespace().unwrap_or_default());
+        let pods = Api::<Pod>::namespaced(self.cluster.client.clone(), &pod.namespace().unwrap_or_default());
         match pods.delete(&pod.name_any(), &params).await.map(drop) {
             Err(error) if is_outdated(&error) => return Ok(()),
             result => result?,
         }
         let message = format!("Stor deleted the pod, because node {node} {cause}.");
-        warn(&self.kubernetes, &pod.object_ref(&()), "Failover", message).await;
+        warn(&self.cluster.client, &pod.object_ref(&()), "Failover", message).await;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use stor_api::objects::NodeState;
 use tokio::time::Instant;
 
-use super::nodes::Summaries;
+use crate::kubernetes::nodes::Summaries;
 
 /// Time for which Stor must report a node as offline without interruption. It lets a satellite restart or find
 /// a new leader. For a dead node, it passes before Kubernetes' own 40 s or more.
@@ -95,7 +95,7 @@ impl History {
 mod tests {
     use super::Verdict::{Down, MassOutage, Ready, Unconfirmed};
     use super::*;
-    use crate::failover::nodes::Summary;
+    use crate::kubernetes::nodes::Summary;
 
     /// Returns the last verdict on the first node. An observation is `SECOND:NODES`, with a letter for each node:
     /// `u` is online, `d` offline, `e` offline after another report, and `x` unknown to Stor. Upper case means

@@ -1,20 +1,69 @@
 //! Access to the API of the Kubernetes cluster in which the controller plugin runs.
 
 pub(crate) mod election;
+pub(crate) mod nodes;
+
+use std::convert::Infallible;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Config};
+use tokio::sync::watch;
+
+use self::election::Election;
+use self::nodes::Summaries;
+
+/// What pod failover and the NFS exports share.
+pub(crate) struct Cluster {
+    pub(crate) client: Client,
+    pub(crate) election: Election,
+    pub(crate) driver: String,
+    tenant: String,
+    nodes: watch::Sender<Summaries>,
+}
+
+impl Cluster {
+    pub(crate) fn new(driver: &str, tenant: &str) -> anyhow::Result<Self> {
+        let client = client()?;
+        Ok(Self {
+            election: Election::new(client.clone(), driver),
+            client,
+            driver: driver.to_owned(),
+            tenant: tenant.to_owned(),
+            nodes: watch::Sender::default(),
+        })
+    }
+
+    /// Takes part in the election and follows the nodes, for as long as the process runs. Cancel-safe.
+    pub(crate) async fn run(&self) -> Infallible {
+        let api = Api::all(self.client.clone());
+        tokio::select! {
+            never = Box::pin(self.election.run()) => never,
+            never = Box::pin(nodes::follow(&api, &self.driver, &self.nodes)) => never,
+        }
+    }
+
+    /// Empty while Kubernetes does not answer.
+    pub(crate) fn nodes(&self) -> Summaries {
+        self.nodes.borrow().clone()
+    }
+
+    /// Returns the name under which the node's satellite has joined. The CSINode has it too, but loses it when
+    /// the node plugin stops.
+    pub(crate) fn stor_name(&self, node: &str) -> String {
+        stor_api::name::of_machine(&format!("{}.{node}", self.tenant))
+    }
+}
 
 /// Creates a client with the pod's service account. Does not connect.
 ///
 /// A kubeconfig file is never used: it could name another cluster, whose nodes have the same names.
-pub(crate) fn client() -> anyhow::Result<Client> {
+fn client() -> anyhow::Result<Client> {
     let config = Config::incluster().context(
         "cannot find the Kubernetes API; run the driver in a pod with a service account token, or turn off \
-         `failover`",
+         `failover` and `nfs_pod`",
     )?;
     Client::try_from(config).context("cannot create a client for the Kubernetes API")
 }

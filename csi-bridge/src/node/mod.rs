@@ -13,8 +13,11 @@
 mod corruption;
 mod filesystem;
 mod health;
+mod layout;
 mod mount_failure;
 mod mounts;
+mod nfs_client;
+pub(crate) mod nfs_server;
 mod publish;
 mod read_only_device;
 mod satellite;

@@ -21,6 +21,8 @@ pub(super) struct Mount {
     pub(super) at: PathBuf,
     /// Whether this mount or the whole file system is read-only.
     pub(super) read_only: bool,
+    /// `HOST:/PATH`, if this is an NFS mount.
+    pub(super) nfs_source: Option<PathBuf>,
     /// The per-mount flags.
     flags: MountFlags,
 }
@@ -59,6 +61,7 @@ impl From<mountinfo::Mount<'_>> for Mount {
             root: mount.root.to_path(),
             at: mount.mount_point.to_path(),
             read_only: mount.is_read_only(),
+            nfs_source: (mount.filesystem == b"nfs4").then(|| mount.source.to_path()),
             flags: options(&[String::from_utf8_lossy(mount.options).into_owned()]).0,
         }
     }

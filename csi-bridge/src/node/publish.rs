@@ -6,12 +6,14 @@ use std::io;
 use std::path::Path;
 
 use stor_proto::csi;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use super::health::unresponsive_message;
+use super::nfs_client::{self, Share};
 use super::satellite::Device;
 use super::stage::mount_table_error;
-use super::{Node, mounts, read_only_device, run_detached};
+use super::{Node, layout, mounts, read_only_device, run_detached};
 use crate::fields::{path, required, signed};
 use crate::volume_capability::Access;
 use crate::wait::Poller;
@@ -70,6 +72,10 @@ impl Node {
         }
         let staging = Path::new(&request.staging_target_path);
         mounts::check_kubelet_dir(&target)?;
+        if let Some(share) = Share::of(volume, &access, &request.publish_context)? {
+            self.publish_share(request, share, until).await?;
+            return Ok(Publication::Done);
+        }
         let _guards = (self.lock_volume(volume)?, self.lock_path(&target)?);
         self.unmounts.wait_for_pending(volume, staging, until).await?;
         self.unmounts.wait_for_pending(volume, &target, until).await?;
@@ -126,12 +132,22 @@ impl Node {
             return Err(already_published_error(volume, other));
         }
         let failed = |error| publish_error(volume, &target, &error);
+        let root = staging.to_owned();
+        let guard = self.locks.try_lock(format!("the layout of volume {volume}"))?;
+        let source = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            layout::user_directory(&root)
+        });
+        let Ok(Ok(source)) = timeout_at(until, source).await else {
+            return Err(Status::aborted(unresponsive_message(volume)));
+        };
+        let source = source.map_err(failed)?;
         mounts::create_mount_point(&target).map_err(failed)?;
         let is_expected = || {
             let on = rustix::fs::stat(&target)?.st_dev;
             Ok((rustix::fs::major(on), rustix::fs::minor(on)) == device.number)
         };
-        mounts::bind(staging, &target, read_only, is_expected).map_err(failed)?;
+        mounts::bind(&source, &target, read_only, is_expected).map_err(failed)?;
         tracing::info!(volume, target = %target.display(), read_only, "published");
         Ok(Publication::Done)
     }
@@ -144,6 +160,10 @@ impl Node {
     ) -> Result<i64, Status> {
         let volume = required(&request.volume_id, "volume_id")?;
         let at = path(&request.volume_path, "volume_path")?;
+        // An NFS server expands its file system by itself.
+        if nfs_client::device(volume, &at)?.is_some() {
+            return Ok(request.capacity_range.map_or(0, |range| range.required_bytes));
+        }
         // Register the expansion like a staging operation, so that unstaging can cancel it if it hangs on
         // unresponsive storage.
         let operation = self.stagings.begin(volume, self.lock_volume(volume)?);
@@ -201,7 +221,7 @@ fn not_staged_error(volume: &str, staging: &Path) -> Status {
     ))
 }
 
-fn publish_error(volume: &str, target: &Path, error: &io::Error) -> Status {
+pub(super) fn publish_error(volume: &str, target: &Path, error: &io::Error) -> Status {
     Status::unavailable(format!(
         "cannot publish volume {volume} at {}: {error}",
         target.display()
@@ -215,7 +235,7 @@ fn already_published_error(volume: &str, other: &Path) -> Status {
     ))
 }
 
-fn target_conflict_error(volume: &str, target: &Path) -> Status {
+pub(super) fn target_conflict_error(volume: &str, target: &Path) -> Status {
     Status::already_exists(format!(
         "cannot publish volume {volume}: another volume, or this volume with different options, is already \
          mounted at {}",

@@ -20,6 +20,7 @@ use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::nfs_client::Share;
 use super::satellite::Device;
 use super::stage_tracker::{DeviceGuard, Staging};
 use super::{Node, corruption, filesystem, health, mount_failure, mounts};
@@ -40,6 +41,9 @@ impl Node {
         let staging = path(&request.staging_target_path, "staging_target_path")?;
         let access = Access::of(request.volume_capability.as_ref())?.with_context(&request.volume_context);
         mounts::check_kubelet_dir(&staging)?;
+        if let Some(share) = Share::of(volume, &access, &request.publish_context)? {
+            return self.stage_share(volume, &share, &staging, until).await;
+        }
         let operation = self.stagings.begin(volume, self.lock_volume(volume)?);
         let options = request.volume_context.get(MKFS_OPTIONS);
         let options = options.map_or("", String::as_str);

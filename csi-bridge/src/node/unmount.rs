@@ -2,7 +2,8 @@
 //!
 //! An unmount completes when all written data has reached the volume, however long that takes. It is
 //! abandoned only if the volume does not serve I/O. The satellite reports whether it does; while the
-//! satellite is down or still starting, the device's count of completed requests is used instead.
+//! satellite is down or still starting, the device's count of completed requests is used instead. An NFS
+//! mount has neither, so it gets the timeout once: its pods have flushed their files when they closed them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -175,7 +176,7 @@ impl Unmounts {
                     );
                     self.forget(path);
                     if is_mounted()? {
-                        rustix::mount::unmount(path, UnmountFlags::DETACH).map_err(|error| failed(&error))?;
+                        abandon(path).await.map_err(|error| failed(&error))?;
                     }
                 }
             }
@@ -207,13 +208,20 @@ impl Unmounts {
         sender: watch::Sender<Progress>,
     ) {
         // Use the mounted device, because the volume may have a different device by now.
-        let device = at(&path).ok().flatten().map(|mount| mount.device);
+        let mount = at(&path).ok().flatten();
+        let device = mount.as_ref().map(|mount| mount.device);
+        let mut flags = UnmountFlags::NOFOLLOW;
+        // A probe that waits for an NFS server keeps the mount busy.
+        flags.set(
+            UnmountFlags::DETACH,
+            mount.is_some_and(|mount| mount.nfs_source.is_some()),
+        );
         let unmounted = async {
             self.revoke_lease(&path).await;
             let unmount = move || {
                 flush_if_last_mount(&path);
                 if owner_flag.claim() {
-                    rustix::mount::unmount(&path, UnmountFlags::NOFOLLOW)
+                    rustix::mount::unmount(&path, flags)
                 } else {
                     Ok(())
                 }
@@ -263,6 +271,23 @@ impl Unmounts {
     fn forget(&self, path: &Path) {
         let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
         in_progress.remove(path);
+    }
+}
+
+/// Removes a mount without flushing it.
+async fn abandon(path: &Path) -> std::io::Result<()> {
+    let Some(mount) = at(path)?.filter(|mount| mount.nfs_source.is_some()) else {
+        return Ok(rustix::mount::unmount(path, UnmountFlags::DETACH)?);
+    };
+    // Forcing fails the waiting requests of all mounts of the file system.
+    let mut flags = UnmountFlags::DETACH;
+    flags.set(UnmountFlags::FORCE, elsewhere(mount.device, &[path])?.is_empty());
+    // The mount disappears at once, but the call may then wait for the server.
+    let path = path.to_owned();
+    let thread = tokio::task::spawn_blocking(move || rustix::mount::unmount(&path, flags));
+    match tokio::time::timeout(POLL_INTERVAL, thread).await {
+        Ok(result) => Ok(result??),
+        Err(_) => Ok(()),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rustix::fs::StatVfs;
 use stor_proto::csi;
 use stor_proto::csi::volume_usage::Unit;
 use tokio::time::Instant;
@@ -10,7 +11,7 @@ use tonic::Status;
 use super::health::{Condition, dead_message, unresponsive_message};
 use super::publish::is_block_volume;
 use super::stage::mount_table_error;
-use super::{Node, mounts};
+use super::{Node, mounts, nfs_client};
 use crate::fields::signed;
 
 impl Node {
@@ -20,6 +21,9 @@ impl Node {
         at: &Path,
         until: Instant,
     ) -> Result<csi::NodeGetVolumeStatsResponse, Status> {
+        if let Some(device) = nfs_client::device(volume, at)? {
+            return Ok(self.share_usage(volume, device, at, until).await);
+        }
         let absent = || Status::not_found(format!("volume {volume} not found at {}", at.display()));
         let reply = self.satellite.condition(volume).await?.ok_or_else(absent)?;
         let volume_condition = Some(csi::VolumeCondition {
@@ -60,22 +64,50 @@ impl Node {
         };
         // The kubelet's periodic call finds the volumes that were staged while trimming was off.
         self.schedule_trim(volume);
-        let usage = |unit: Unit, (total, free, available): (u64, u64, u64)| csi::VolumeUsage {
-            available: signed(available),
-            total: signed(total),
-            used: signed(total.saturating_sub(free)),
-            unit: unit.into(),
-        };
-        let block = found.f_frsize;
-        let bytes = (
-            found.f_blocks * block,
-            found.f_bfree * block,
-            found.f_bavail * block,
-        );
-        let inodes = (found.f_files, found.f_ffree, found.f_favail);
         Ok(csi::NodeGetVolumeStatsResponse {
-            usage: vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)],
+            usage: usage(&found),
             volume_condition,
         })
     }
+
+    async fn share_usage(
+        &self,
+        volume: &str,
+        device: (u32, u32),
+        at: &Path,
+        until: Instant,
+    ) -> csi::NodeGetVolumeStatsResponse {
+        let unknown = vec![csi::VolumeUsage {
+            unit: Unit::Bytes.into(),
+            ..csi::VolumeUsage::default()
+        }];
+        let (usage, abnormal, message) = match self.probe(device, at, until).await {
+            Ok(Condition::Alive(found)) => (usage(&found), false, "the NFS server responds".to_owned()),
+            Ok(Condition::Dead | Condition::Unresponsive) => {
+                (unknown, true, nfs_client::silent_message(volume))
+            }
+            Err(failure) => (unknown, true, failure.message().to_owned()),
+        };
+        csi::NodeGetVolumeStatsResponse {
+            usage,
+            volume_condition: Some(csi::VolumeCondition { abnormal, message }),
+        }
+    }
+}
+
+fn usage(found: &StatVfs) -> Vec<csi::VolumeUsage> {
+    let usage = |unit: Unit, (total, free, available): (u64, u64, u64)| csi::VolumeUsage {
+        available: signed(available),
+        total: signed(total),
+        used: signed(total.saturating_sub(free)),
+        unit: unit.into(),
+    };
+    let block = found.f_frsize;
+    let bytes = (
+        found.f_blocks * block,
+        found.f_bfree * block,
+        found.f_bavail * block,
+    );
+    let inodes = (found.f_files, found.f_ffree, found.f_favail);
+    vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)]
 }

@@ -20,21 +20,21 @@ const PAGE_SIZE: u32 = 200;
 
 /// The part of a Node that matters for failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Summary {
-    pub(super) not_ready_since: Option<Timestamp>,
+pub(crate) struct Summary {
+    pub(crate) not_ready_since: Option<Timestamp>,
     /// The UIDs of pods whose volumes may have been fenced.
-    pub(super) marked: BTreeSet<String>,
+    pub(crate) marked: BTreeSet<String>,
 }
 
-pub(super) type Summaries = BTreeMap<String, Summary>;
+pub(crate) type Summaries = BTreeMap<String, Summary>;
 
 /// The annotation of a Node that stores [`Summary::marked`].
-pub(super) fn mark_annotation(driver: &str) -> String {
+pub(crate) fn mark_annotation(driver: &str) -> String {
     format!("{driver}/failover-pods")
 }
 
 impl Summary {
-    pub(super) fn of(node: &Node, driver: &str) -> Self {
+    pub(crate) fn of(node: &Node, driver: &str) -> Self {
         let mut conditions = node
             .status
             .iter()
@@ -53,10 +53,10 @@ impl Summary {
 }
 
 /// Keeps `known` current for as long as the process runs. It is empty while the watch is broken. Cancel-safe.
-pub(super) async fn follow(api: &Api<Node>, driver: &str, known: &watch::Sender<Summaries>) -> Infallible {
+pub(crate) async fn follow(api: &Api<Node>, driver: &str, known: &watch::Sender<Summaries>) -> Infallible {
     loop {
         if let Err(error) = list_and_watch(api, driver, known).await {
-            tracing::warn!(%error, "cannot watch the Kubernetes nodes; failover is paused");
+            tracing::warn!(%error, "cannot watch the Kubernetes nodes; no pods are moved meanwhile");
             known.send_replace(Summaries::new());
         }
         sleep(RETRY_INTERVAL).await;
