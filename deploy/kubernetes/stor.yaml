@@ -1,5 +1,5 @@
 # The Stor CSI driver for clusters without Helm, generated from the chart with its default values.
-# Replace the image (registry.example.com/stor), the controller addresses and the tenant (kc1). Then run
+# Replace the images (registry.example.com/stor*), the controller addresses and the tenant (kc1). Then run
 # `kubectl apply -f stor.yaml`, and create the Secret as described in docs/install/kubernetes.md.
 # Snapshots require the snapshot controller and its CRDs (kubernetes-csi/external-snapshotter). If they are
 # not installed, remove the VolumeSnapshotClass and the `snapshotter` container.
@@ -61,6 +61,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
+  # NFS servers admit nodes by address, and Cilium keeps some of those here.
+  - apiGroups: [cilium.io]
+    resources: [ciliumnodes]
+    verbs: [get]
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
     verbs: [get, list, watch]
@@ -106,6 +110,16 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
+  # The NFS servers of ReadWriteMany claims.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get, list, create, update, delete]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [create, patch, delete]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [create, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -281,6 +295,10 @@ spec:
             - {name: STOR_CUT_OFF_SECONDS, value: "60"}
             - {name: STOR_MAX_VOLUMES, value: "0"}
             - {name: STOR_FAILOVER, value: "true"}
+            - {name: STOR_NFS_NETWORK_POLICY, value: "true"}
+            - name: STOR_NFS_POD
+              value: |-
+                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.2.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20

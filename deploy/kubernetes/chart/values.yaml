@@ -53,6 +53,19 @@ controller:
 failover:
   enabled: true
 
+# ReadWriteMany file systems. Each one that is in use gets a pod with an NFS server. Running servers keep their
+# image, resources and placement. See docs/admin/read-write-many.md.
+nfs:
+  enabled: true
+  image: ""           # defaults to REPOSITORY-nfs:TAG, from `image`
+  networkPolicy: true
+  # Addresses or networks that every server admits, in addition to the nodes that use its claim.
+  extraClients: []
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: []
+
 node:
   priorityClassName: system-node-critical
   # Transports that a node may use to expose volumes; the first one that works is used. If empty: ublk, nbd,

@@ -65,6 +65,14 @@ grace period is short.
 {{- end }}
 {{- end -}}
 
+{{- define "stor.trimVariables" -}}
+{{- range $name, $value := dict "STOR_TRIM_INTERVAL" .Values.node.trimInterval "STOR_TRIM_RATE" .Values.node.trimRate }}
+{{- if not (kindIs "invalid" $value) }}
+            - {name: {{ $name }}, value: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{/* The metadata of a hook object. Takes `root`, `name` and `events`, and optionally `weight` and `isClusterWide`. */}}
 {{- define "stor.hookMetadata" -}}
 metadata:

@@ -51,6 +51,15 @@ spec:
             {{- if include "stor.failover" . }}
             - {name: STOR_FAILOVER, value: "true"}
             {{- end }}
+            {{- if include "stor.nfs" . }}
+            {{- $nfs := .Values.nfs | default dict }}
+            - {name: STOR_NFS_NETWORK_POLICY, value: {{ dig "networkPolicy" true $nfs | quote }}}
+            {{- with $nfs.extraClients }}
+            - {name: STOR_NFS_EXTRA_CLIENTS, value: {{ join "," . | quote }}}
+            {{- end }}
+            - name: STOR_NFS_POD
+              value: |- {{- include "stor.nfsPod" . | fromYaml | toJson | nindent 16 }}
+            {{- end }}
             {{- if .Values.topology }}
             - {name: STOR_TOPOLOGY, value: "true"}
             {{- end }}

@@ -73,11 +73,7 @@ spec:
             - {name: STOR_SATELLITE, value: {{ $place }}/satellite/local.sock}
             - {name: STOR_MAX_VOLUMES, value: {{ .Values.node.maxVolumes | quote }}}
             - {name: STOR_UNMOUNT_SECONDS, value: {{ .Values.node.unmountSeconds | quote }}}
-            {{- range $name, $value := dict "STOR_TRIM_INTERVAL" .Values.node.trimInterval "STOR_TRIM_RATE" .Values.node.trimRate }}
-            {{- if not (kindIs "invalid" $value) }}
-            - {name: {{ $name }}, value: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}}
-            {{- end }}
-            {{- end }}
+            {{- include "stor.trimVariables" . }}
             {{- if .Values.topology }}
             # Kubernetes 1.35 and later copy this label from the node to the pod.
             - {name: STOR_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}

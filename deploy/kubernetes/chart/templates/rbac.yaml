@@ -46,6 +46,12 @@ rules:
     resources: [nodes/status]
     verbs: [patch]
   {{- end }}
+  {{- if include "stor.nfs" . }}
+  # NFS servers admit nodes by address, and Cilium keeps some of those here.
+  - apiGroups: [cilium.io]
+    resources: [ciliumnodes]
+    verbs: [get]
+  {{- end }}
   {{- if .Values.snapshots.enabled }}
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
@@ -105,6 +111,23 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
+  {{- if include "stor.nfs" . }}
+  # The NFS servers of ReadWriteMany claims.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get, list, create, update, delete]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [create, patch, delete]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [create, patch, delete]
+  {{- if (.Values.encryption | default dict).enabled }}
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create, patch]
+  {{- end }}
+  {{- end }}
   {{- if .Values.topology }}
   # Publishes the available capacity of each zone. These objects are deleted with the Deployment.
   - apiGroups: [storage.k8s.io]
