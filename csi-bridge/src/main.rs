@@ -8,7 +8,6 @@
 //! Both plugins are stateless: a retried call is answered from the current state of the system.
 
 mod controller;
-mod export;
 mod failover;
 mod fields;
 mod identity;
@@ -19,6 +18,7 @@ mod node;
 mod operation_lock;
 mod probe;
 mod serve;
+mod signals;
 mod status_codes;
 mod unix_channel;
 mod volume_capability;
@@ -39,7 +39,7 @@ use stor_host::logging;
 use stor_input::duration;
 
 use crate::controller::ApiClient;
-use crate::export::{Exports, Reconciler};
+use crate::controller::export::{self, Exports, Reconciler};
 use crate::failover::Failover;
 use crate::kubernetes::Cluster;
 

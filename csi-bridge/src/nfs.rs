@@ -1,4 +1,4 @@
-//! What the controller plugin, the NFS server and its clients agree on. See [`crate::export`] for the design.
+//! What the controller plugin, the NFS server and its clients agree on. See [`crate::controller::export`] for the design.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -10,7 +10,6 @@ use stor_proto::csi::identity_server::IdentityServer;
 use stor_proto::csi::node_server::NodeServer;
 use stor_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
 use tokio::net::UnixListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
@@ -18,6 +17,7 @@ use tonic::transport::server::Router;
 use crate::controller::Controller;
 use crate::identity::Identity;
 use crate::node::Node;
+use crate::signals::termination;
 
 /// Maximum number of concurrent calls per connection. Further calls wait.
 const MAX_CONCURRENT_CALLS: usize = 64;
@@ -54,18 +54,6 @@ async fn serve(endpoint: &Path, router: Router) -> anyhow::Result<()> {
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown)
         .await?;
     Ok(())
-}
-
-/// Returns a future that completes at SIGTERM or SIGINT.
-pub(crate) fn termination() -> io::Result<impl Future<Output = ()>> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
 }
 
 /// Binds the socket, after removing any stale socket file left by a killed process.

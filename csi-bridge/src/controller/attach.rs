@@ -194,7 +194,7 @@ impl Controller {
         Ok(())
     }
 
-    pub(crate) async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
+    pub(super) async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
         self.request_detach(id, node, false).await?;
         let since = self.pending_detaches.record_request(id, node, Instant::now());
         let mut fenced = false;

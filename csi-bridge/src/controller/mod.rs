@@ -17,11 +17,12 @@ mod class;
 mod compatibility_tests;
 mod create;
 mod encryption;
-mod exports;
+pub(crate) mod export;
 mod group_snapshots;
 mod migrated_parameters;
 mod modify;
 mod names;
+mod nfs_clients;
 mod parameters;
 mod restore;
 mod schedule;
@@ -39,7 +40,7 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::api_client::ApiClient;
 use self::backup_id::BackupId;
-use crate::export::Exports;
+use self::export::Exports;
 use crate::fields::required;
 use crate::identity::Health;
 use crate::operation_lock::OperationLocks;
@@ -102,7 +103,7 @@ impl Controller {
         }
     }
 
-    pub(crate) fn client(&self) -> Client {
+    fn client(&self) -> Client {
         self.api.current()
     }
 }

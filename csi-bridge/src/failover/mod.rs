@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::plan::Plan;
 use self::verdict::{History, Report, Verdict};
 use crate::controller::ApiClient;
-use crate::export::Exports;
+use crate::controller::export::Exports;
 use crate::kubernetes::{self, Cluster};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

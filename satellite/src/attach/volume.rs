@@ -8,6 +8,7 @@ mod change;
 mod device_work;
 mod drbd;
 mod engine;
+mod file_server;
 mod key;
 mod observed;
 mod preparation;
@@ -180,6 +181,7 @@ pub(super) struct VolumeTask {
     change: ChangeState,
     drbd: DrbdState,
     target: VolumeTarget,
+    file_server_deadline: Option<Instant>,
     failures: u32,
     not_before: Instant,
     /// Why the last engine failed to start or exited unexpectedly.
@@ -248,6 +250,7 @@ impl VolumeTask {
         let dead_links = context.devices.dead_links();
         Self {
             target: target::load(&context, volume),
+            file_server_deadline: None,
             context,
             volume,
             desired,
@@ -320,7 +323,8 @@ impl VolumeTask {
                 self.sync_configuration();
                 let change_due = self.advance_change(now);
                 self.stop_unneeded_keeper();
-                match self.after_target(next_step::next(&self.facts(), now)) {
+                let step = self.after_file_server(next_step::next(&self.facts(), now), now);
+                match self.after_target(step) {
                     Step::Wait(until) => {
                         let drbd_due = self.advance_drbd(now);
                         break [until, change_due, drbd_due].into_iter().flatten().min();

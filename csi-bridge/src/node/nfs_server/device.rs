@@ -1,6 +1,6 @@
 //! Monitoring of the exported device, so that clients wait for the next server instead of receiving its errors.
 //!
-//! A node that is cut off stalls before it is fenced, so stopping the server at a stall comes in time. The
+//! The satellite lets a fenced device stall before it fails, so stopping the server at a stall comes in time. The
 //! satellite's word is not enough for that: the device keeps working while the satellite restarts.
 
 use std::convert::Infallible;

@@ -1,6 +1,7 @@
 //! The configuration and the process of NFS-Ganesha.
 
 use std::convert::Infallible;
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub(super) struct Config {
 
 impl Config {
     /// Clients reclaim locks only from a server with the same scope and owner. File handles contain the file
-    /// system's ID, which must not depend on the device number.
+    /// system's UUID, which Ganesha reads from the device.
     fn render(&self, clients: &str) -> anyhow::Result<String> {
         let networks = nfs::networks(clients).map_err(anyhow::Error::msg)?;
         let clients: Vec<_> = networks.iter().map(IpNet::to_string).collect();
@@ -91,6 +92,8 @@ pub(super) struct Ganesha<'a> {
     /// The answer of the status port: empty unless Ganesha serves.
     pub(super) status: &'a watch::Sender<String>,
     pub(super) child: Option<Child>,
+    /// While this file is locked, the satellite lets the I/O of a fenced device stall instead of fail.
+    pub(super) lock: Option<File>,
 }
 
 impl Ganesha<'_> {
@@ -117,6 +120,13 @@ impl Ganesha<'_> {
             };
             let mut clients = read()?;
             configure(&clients)?;
+            let path = args
+                .satellite
+                .with_file_name("engines")
+                .join(&config.volume_id)
+                .join("server.lock");
+            let lock = File::create(&path).and_then(|file| file.lock_shared().map(|()| file));
+            self.lock = Some(lock.with_context(|| format!("cannot lock {}", path.display()))?);
             let child = Command::new(&args.ganesha)
                 .args(["-F", "-x", "-L", "STDERR", "-f"])
                 .arg(&file)
@@ -155,6 +165,7 @@ impl Ganesha<'_> {
     pub(super) fn kill(&mut self) {
         self.status.send_replace(String::new());
         drop(self.child.as_mut().map(Child::start_kill));
+        self.lock = None;
     }
 
     /// A killed process remains until its I/O has ended. Cancel-safe.

@@ -29,7 +29,7 @@ use super::{Limits, Node, TrimSettings, layout};
 use crate::fields::MKFS_OPTIONS;
 use crate::volume_capability::{DEFAULT_FILE_SYSTEM, FILE_SYSTEMS};
 use crate::wait::Poller;
-use crate::{nfs, serve};
+use crate::{nfs, signals};
 
 /// Limits the wait for the device, but not a file system check.
 const ATTACH_TIMEOUT: Duration = Duration::from_mins(2);
@@ -81,7 +81,7 @@ pub(crate) struct ServerArgs {
 
 /// Serves until SIGTERM, or until the volume needs another attachment. Not cancel-safe.
 pub(crate) async fn run(mut args: ServerArgs) -> anyhow::Result<()> {
-    let terminated = serve::termination()?;
+    let terminated = signals::termination()?;
     args.directory = fs::create_dir_all(&args.directory)
         .and_then(|()| args.directory.canonicalize())
         .with_context(|| format!("cannot create {}", args.directory.display()))?;
@@ -117,6 +117,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> anyhow::Result<()> {
             config,
             status: &status,
             child: None,
+            lock: None,
         });
         tokio::select! {
             failure = node.watch_device(volume, &device, &is_stalled) => match failure? {},

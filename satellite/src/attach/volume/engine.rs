@@ -305,7 +305,7 @@ impl VolumeTask {
             addresses: volume.addresses.clone(),
             transport,
             read_only: engine.read_only,
-            exported: engine.target.is_some(),
+            exported: engine.target.is_some() || self.has_file_server(),
             sector_size: engine.sector_size,
             limits: engine.limits,
             timeouts: engine.timeouts,

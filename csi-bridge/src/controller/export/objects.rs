@@ -202,7 +202,7 @@ pub(super) fn network_policy(export: &Export, sources: &Sources) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::export::Record;
+    use crate::controller::export::Record;
 
     fn export() -> Export {
         let mut service = service("csi.stor.dev", "kc1.A_b");

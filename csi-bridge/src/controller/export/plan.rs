@@ -104,7 +104,7 @@ mod tests {
 
     use super::Step::{AbandonPod, CreatePod, DeleteService, Detach, Serve, StopPod, Wait};
     use super::*;
-    use crate::export::Server;
+    use crate::controller::export::Server;
 
     #[test]
     fn server_moves_only_if_it_has_stopped_and_after_the_detach() {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Controller;
-use crate::export::{Export, Exports, Record};
+use super::export::{Export, Exports, Record};
 use crate::fields::MKFS_OPTIONS;
 use crate::nfs::{self, MountOptions};
 use crate::volume_capability::{Access, Mount};
