@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use stor_api::calls;
 use stor_api::client::Client;
-use stor_api::objects::{NodeKind, TargetSpec, TargetState, VolumeState};
+use stor_api::objects::{NodeKind, TargetSpec, TargetState, TokenRole, VolumeState};
 use stor_proto::Features;
 use stor_proto::satellite::{EngineActivity, GatewayStatus, Hello, Target, TransportProbe};
 
-use crate::controllers::{Controller, cluster, node, storage, trust, until};
+use crate::controllers::{Controller, cluster, http_client, node, storage, trust, until};
 use crate::satellite::{Satellite, hello};
 use crate::volumes::{on, spec};
 
@@ -240,6 +240,24 @@ async fn secrets_reach_only_the_gateway_and_their_own_route() {
         "metrics",
     ] {
         visible += &text(&controllers[0], &format!("/api/v1/{path}")).await;
+    }
+    let token = crate::access::token(&client, "console", TokenRole::Admin).await;
+    let cookie = format!("stor_session_{}={token}", controllers[0].running.api().port());
+    for path in ["targets", "targets/t"] {
+        let request = http_client()
+            .build()
+            .unwrap()
+            .get(format!("{}/ui/{path}", controllers[0].url()));
+        let page = request
+            .header("cookie", &cookie)
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap();
+        assert!(page.contains("192.0.2.50/24"), "{page}");
+        visible += &page;
     }
     assert!(visible.contains("change-target t") && secrets.iter().all(|secret| !visible.contains(secret)));
 }

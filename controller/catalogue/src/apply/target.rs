@@ -53,7 +53,7 @@ fn ensure_secrets_agree(spec: &StoredTargetSpec, before: Option<&Target>, all: &
 }
 
 impl Apply<'_> {
-    pub(super) async fn require_target(&mut self, name: &str) -> ApplyResult<Target> {
+    pub(super) async fn require_block_target(&mut self, name: &str) -> ApplyResult<Target> {
         let object = Object::new(Kind::Target, name);
         Ok(target::target(self.conn, name)
             .await?
@@ -148,7 +148,7 @@ impl Apply<'_> {
         &mut self,
         ChangeTarget { spec, expect }: &ChangeTarget,
     ) -> ApplyResult {
-        let before = self.require_target(&spec.name).await?;
+        let before = self.require_block_target(&spec.name).await?;
         if before.phase == TargetPhase::Deleting {
             return Err(refusal(&spec.name, "is being deleted"));
         }
@@ -195,7 +195,7 @@ impl Apply<'_> {
     }
 
     pub(super) async fn delete_target(&mut self, args: &DeleteTarget) -> ApplyResult {
-        let mut target = self.require_target(&args.name).await?;
+        let mut target = self.require_block_target(&args.name).await?;
         expect_revision(
             &Object::new(Kind::Target, &args.name),
             args.expect,

@@ -9,7 +9,7 @@ use crate::target::{Target, TargetPhase, gateway};
 
 impl Apply<'_> {
     pub(super) async fn move_target(&mut self, MoveTarget { name, to }: &MoveTarget) -> ApplyResult {
-        let target = self.require_target(name).await?;
+        let target = self.require_block_target(name).await?;
         let volume = self.require_verified(target.spec.volume).await?;
         match target.phase {
             TargetPhase::Creating => Err(refusal(name, "is still being created")),
@@ -23,7 +23,10 @@ impl Apply<'_> {
 
         let volume = self.require_verified(args.volume).await?;
         let name = &volume.target.clone().unwrap_or_default();
-        let (mut target, object) = (self.require_target(name).await?, Object::new(Kind::Target, name));
+        let (mut target, object) = (
+            self.require_block_target(name).await?,
+            Object::new(Kind::Target, name),
+        );
         expect_revision(&object, Some(args.expect.0), volume.row.view.epoch.0)?;
         match (&args.step, target.phase) {
             (

@@ -3,6 +3,7 @@
 use stor_api::name::TransportKind;
 use stor_catalogue::command::Probe;
 use stor_catalogue::row::Node;
+use stor_decisions::target::can_export;
 
 use super::{Explanation, OperationError, Result};
 
@@ -49,12 +50,16 @@ pub(super) fn choose(node: &Node, requested: Option<String>, ublk_exhausted: boo
     ))
 }
 
-/// Returns the preferred transport if it gives a block device on the node, or else the best one that does.
-pub(crate) fn choose_block(node: &Node, preferred: Option<String>, ublk_exhausted: bool) -> Option<String> {
-    [preferred, None]
+/// Returns the preferred transport if a gateway can use it, or else the best one that it can.
+pub(crate) fn choose_for_target(
+    node: &Node,
+    preferred: Option<String>,
+    ublk_exhausted: bool,
+) -> Option<String> {
+    [preferred, None, Some(TransportKind::Ublk.to_string())]
         .into_iter()
         .filter_map(|requested| choose(node, requested, ublk_exhausted).ok())
-        .find(|name| TransportKind::from_name(name).is_some_and(TransportKind::is_block_device))
+        .find(|name| can_export(name))
 }
 
 /// The working transports, in order of preference.

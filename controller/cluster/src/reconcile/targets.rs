@@ -76,7 +76,8 @@ impl Targets {
                     let ublk_exhausted = observed
                         .node(&node.name)
                         .is_some_and(|report| report.ublk_exhausted);
-                    let Some(transport) = transport::choose_block(node, preferred, ublk_exhausted) else {
+                    let Some(transport) = transport::choose_for_target(node, preferred, ublk_exhausted)
+                    else {
                         continue;
                     };
                     TargetStep::Attach {

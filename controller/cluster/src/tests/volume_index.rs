@@ -143,6 +143,7 @@ fn status_of(
         tombstones: &[],
         snapshots,
         schedules: &[],
+        targets: &[],
         damaged_backups: &[],
         observed: &observed,
         node_rows: &[],

@@ -14,6 +14,14 @@ use crate::placement::failed_pools::is_unusable;
 /// Maximum number of nodes whose obstacles a message lists.
 const MAX_LISTED: usize = 4;
 
+/// Whether a gateway can export a device of this transport. LIO ignores FUA on the loop device of `fuse`.
+pub fn can_export(transport: &str) -> bool {
+    matches!(
+        TransportKind::from_name(transport),
+        Some(TransportKind::Ublk | TransportKind::Nbd)
+    )
+}
+
 impl<'a> Facts<'a> {
     /// Whether the target's settings allow `node` as its gateway.
     pub fn admits(&self, node: &Node) -> bool {
@@ -65,11 +73,12 @@ impl<'a> Facts<'a> {
             Some(probe) => return Some(format!("lacks {protocol}: {}", reported(&probe.remedy))),
             None => return Some(format!("has not reported support for {protocol}")),
         }
-        let mut transports = node.transports.iter().filter(|probe| probe.available);
-        if !transports
-            .any(|probe| TransportKind::from_name(&probe.name).is_some_and(TransportKind::is_block_device))
+        if !node
+            .transports
+            .iter()
+            .any(|probe| probe.available && can_export(&probe.name))
         {
-            return Some("has no transport for block devices".into());
+            return Some("has neither the transport ublk nor nbd".into());
         }
         // A shorter prefix would add a route to the gateway.
         let is_local = |own: IpNet| own.contains(&spec.ip) && own.prefix_len() <= spec.prefix;

@@ -9,6 +9,7 @@ use stor_catalogue::row::{Node, Volume};
 use stor_catalogue::target::{Target, gateway};
 use stor_proto::satellite::{EngineActivity, EngineState, TargetState};
 
+pub use candidates::can_export;
 pub use failover::{Decision, Failover};
 
 use crate::observed::Observations;

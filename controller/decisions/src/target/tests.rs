@@ -214,7 +214,7 @@ fn nothing_is_fenced_unless_another_node_can_serve() {
         |scene| scene.offline.push("s1"),
         |scene| scene.volume.row.min_in_sync = 2,
         |scene| scene.volume.unverified = true,
-        |scene| scene.nodes[2].transports[0].name = "socket".into(),
+        |scene| scene.nodes[2].transports[0].name = "fuse".into(),
         |scene| scene.target.spec.protocol = TargetProtocol::NvmeTcp,
         |scene| scene.target.spec.ip = [198, 51, 100, 1].into(),
         |scene| scene.target.spec.prefix = 8,

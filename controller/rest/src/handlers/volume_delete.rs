@@ -204,7 +204,7 @@ async fn force_delete(
         let row = require_volume(&mut view, &name).await?;
         reject_if_catalogue_stale(&row, &view)?;
         // Do not advise a detach if the deletion would be rejected anyway.
-        if !row.protected {
+        if !row.protected && row.target.is_none() {
             reject_if_attached(&row, &view)?;
         }
         let (action, snapshot_steps) = draft(&mut view, &row, options, expect, false).await?;

@@ -72,6 +72,7 @@ fn blocked_drain_reports_what_blocks_it() {
             tombstones: &[],
             snapshots: std::slice::from_ref(&snapshot),
             schedules: &[],
+            targets: &[],
             damaged_backups: &[],
             observed: &observed,
             node_rows: std::slice::from_ref(&drained),
