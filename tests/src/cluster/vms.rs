@@ -39,12 +39,12 @@ impl Cluster {
 
     /// Starts the agent in the VM `name`, and waits until its node is online. The first call creates the node.
     /// The agent's pid is in the VM's `/run/agent.pid`, and its log is with those of the other daemons.
-    pub fn start_agent_in(&self, vm: &mut Vm, name: &str) -> anyhow::Result<()> {
+    pub fn start_agent_in(&self, vm: &mut Vm, name: &str, options: &str) -> anyhow::Result<()> {
         if self.run(self.client.node(name)).is_err() {
             self.register_node(name)?;
         }
         let mut command = format!(
-            "{} run --node {name} --state-dir /var/lib/stor/satellite --join-token-file {}",
+            "{} run {options} --node {name} --state-dir /var/lib/stor/satellite --join-token-file {}",
             self.program("stor-satellite").display(),
             self.token_file(name).display()
         );

@@ -81,7 +81,7 @@ fn frozen_gateway(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Wr
     )?;
     rig.wait_for(
         from,
-        "awk '$2 { busy++ } END { exit busy != 2 }' /sys/block/{ublkb,nbd}*/inflight",
+        "awk '$2 { busy++ } END { exit busy != 2 }' /sys/block/*[0-9]/inflight",
     )?;
     rig.vm(from)?.freeze()?;
     network.heal(cut)?;
@@ -111,7 +111,7 @@ fn restart_agent(rig: &mut Rig<'_>, gateway: &str) -> anyhow::Result<()> {
     load.verify(rig).map(drop)
 }
 
-/// Runs each event `rounds` times, and prints a table of the longest writes.
+/// Runs each event `rounds` times, starting from `g1`, and prints a table of the longest writes.
 fn run_events(rig: &mut Rig<'_>, rounds: usize, events: &[(&str, Event)]) -> anyhow::Result<()> {
     let [mut from, mut to] = GATEWAYS;
     println!("\n| event | iSCSI pause, s | NVMe/TCP pause, s |\n|---|--:|--:|");
@@ -142,14 +142,18 @@ fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Resul
         rig.create_targets()?;
         rig.connect()?;
         restart_agent(rig, "g1").context("agent restart")?;
-        // The freeze is last, so that a stale write to a single replica would remain for the comparison.
-        let events: [(_, Event); 4] = [
-            ("planned move", planned_move),
-            ("power cut", power_cut),
-            ("dead agent", dead_agent),
-            ("frozen gateway", frozen_gateway),
-        ];
-        run_events(rig, 1, &events)?;
+        run_events(
+            rig,
+            1,
+            &[("planned move", planned_move), ("power cut", power_cut)],
+        )?;
+        // Two rounds fence both an nbd and a ublk device. The freeze is last, so that a stale write to a single
+        // replica would remain for the comparison.
+        run_events(
+            rig,
+            2,
+            &[("dead agent", dead_agent), ("frozen gateway", frozen_gateway)],
+        )?;
         let log = rig.storctl("event list --limit 0 -o json")?;
         ensure!(
             log.contains("target-failed-over"),

@@ -61,7 +61,16 @@ pub(super) fn with(
 
 impl Rig<'_> {
     fn set_up(&mut self) -> anyhow::Result<()> {
-        Volume::create(self.cluster, ISCSI.name, VOLUME_BYTES, &["s1", COMMON_REPLICA])?;
+        // Write10.Async of libiscsi 1.19 assumes 512-byte sectors. The other volume covers the default size.
+        Volume::create_with(
+            self.cluster,
+            ISCSI.name,
+            VOLUME_BYTES,
+            &["s1", COMMON_REPLICA],
+            |request| {
+                request.sector_size = Some(512);
+            },
+        )?;
         Volume::create(self.cluster, NVME.name, VOLUME_BYTES, &[COMMON_REPLICA, "s3"])?;
         let mut host = self.cluster.boot(HOST, Kernel::complete())?;
         initiator::set_up(&mut host, &self.cluster.scratch())?;
@@ -89,8 +98,7 @@ impl Rig<'_> {
             "g2" => self.second_kernel.clone(),
             _ => Kernel::complete(),
         };
-        let mut vm = self.cluster.boot(gateway, kernel)?;
-        vm.run("modprobe nbd")?;
+        let vm = self.cluster.boot(gateway, kernel)?;
         self.vms.insert(gateway.to_owned(), vm);
         self.start_agent(gateway)
     }
@@ -103,7 +111,10 @@ impl Rig<'_> {
 
     pub(super) fn start_agent(&mut self, gateway: &str) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        cluster.start_agent_in(self.vm(gateway)?, gateway)
+        // These kernels default to nbd, because they cannot grow a ublk device.
+        let uses_ublk = gateway == "g2" && self.second_kernel == Kernel::complete();
+        let options = if uses_ublk { "--transports ublk" } else { "" };
+        cluster.start_agent_in(self.vm(gateway)?, gateway, options)
     }
 
     pub(super) fn stop_agent(&mut self, gateway: &str, signal: &str) -> anyhow::Result<()> {
