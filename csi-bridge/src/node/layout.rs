@@ -9,7 +9,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{XattrFlags, getxattr, setxattr};
+use rustix::fs::{
+    CWD, FallocateFlags, Mode, OFlags, RenameFlags, XattrFlags, fallocate, getxattr, removexattr,
+    renameat_with, setxattr, statvfs,
+};
 use rustix::io::Errno;
 
 use super::mounts::create_mount_point as create_directory;
@@ -21,11 +24,15 @@ const COMPLETE: &[u8] = b"data";
 /// Collects the files first, because one of them may be named `data`.
 const TEMPORARY: &str = ".stor-data";
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
+/// The free space with which the server can record its clients.
+const MIN_FREE_BYTES: u64 = 512 << 10;
+const RESERVE_BYTES: u64 = 4 * MIN_FREE_BYTES;
 
 /// Returns the directory that pods see.
 pub(super) fn user_directory(root: &Path) -> io::Result<PathBuf> {
-    match attribute(root, MARK)? {
+    match attribute(root, MARK)?.as_deref() {
         None => Ok(root.to_owned()),
+        Some(MOVING) => revert(root).map(|()| root.to_owned()),
         Some(_) => convert(root),
     }
 }
@@ -40,9 +47,12 @@ pub(super) fn convert(root: &Path) -> io::Result<PathBuf> {
                     "the name {TEMPORARY} is reserved; rename that file"
                 )));
             }
+            None if free_bytes(root)? < MIN_FREE_BYTES => {
+                return Err(io::Error::other("the volume is full; expand the claim"));
+            }
             None => MOVING,
             Some(MOVING) => {
-                move_files(root, &temporary)?;
+                move_files(root, &temporary).or_else(|error| revert(root).and(Err(error)))?;
                 MOVED
             }
             Some(MOVED) => {
@@ -81,10 +91,65 @@ fn move_files(root: &Path, into: &Path) -> io::Result<()> {
         // `e2fsck` needs an empty lost+found in the root. Files in it belong to the user.
         let is_empty = || fs::read_dir(root.join(&name)).is_ok_and(|mut entries| entries.next().is_none());
         if name != TEMPORARY && !(name == "lost+found" && is_empty()) {
-            fs::rename(root.join(&name), into.join(&name))?;
+            move_entry(&root.join(&name), &into.join(&name))?;
         }
     }
     Ok(())
+}
+
+/// Undoes an unfinished [`move_files`], so that a pod can use the volume and remove the obstacle.
+fn revert(root: &Path) -> io::Result<()> {
+    let temporary = root.join(TEMPORARY);
+    if temporary.try_exists()? {
+        for entry in fs::read_dir(real_directory(temporary.clone())?)? {
+            let entry = entry?;
+            move_entry(&entry.path(), &root.join(entry.file_name()))?;
+        }
+        fs::remove_dir(temporary)?;
+    }
+    File::open(root)?.sync_all()?;
+    removexattr(root, MARK)?;
+    File::open(root)?.sync_all()
+}
+
+/// Replaces nothing but an empty directory, such as a new `lost+found`.
+fn move_entry(from: &Path, to: &Path) -> io::Result<()> {
+    let flags = if from.symlink_metadata()?.is_dir() {
+        RenameFlags::empty()
+    } else {
+        RenameFlags::NOREPLACE
+    };
+    renameat_with(CWD, from, CWD, to, flags).map_err(|error| {
+        let remedy = match error {
+            Errno::PERM => "; run `chattr -ia` on it through a ReadWriteOnce claim",
+            Errno::NOSPC => "; expand the claim",
+            _ => "",
+        };
+        io::Error::other(format!("cannot move {}: {error}{remedy}", from.display()))
+    })
+}
+
+/// Frees part of a reserve file if the volume is full, and refills it if there is room. A client that the server
+/// cannot record loses its locks in the next failover.
+pub(super) fn make_room_for_clients(state: &Path) -> io::Result<()> {
+    let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let reserve = File::from(rustix::fs::open(
+        state.join("reserve"),
+        flags,
+        Mode::RUSR | Mode::WUSR,
+    )?);
+    let free = free_bytes(state)?;
+    if free < MIN_FREE_BYTES {
+        reserve.set_len(reserve.metadata()?.len().saturating_sub(MIN_FREE_BYTES))?;
+    } else if free > 2 * RESERVE_BYTES {
+        fallocate(&reserve, FallocateFlags::empty(), 0, RESERVE_BYTES)?;
+    }
+    reserve.sync_all()
+}
+
+fn free_bytes(path: &Path) -> io::Result<u64> {
+    let usage = statvfs(path)?;
+    Ok(usage.f_bavail.saturating_mul(usage.f_frsize))
 }
 
 /// Returns the directory for the server's records. Removes those that a copy has inherited from its source, whose
@@ -121,7 +186,11 @@ fn attribute(path: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::symlink;
+
+    use rustix::fs::{IFlags, ioctl_setflags};
+    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
     use super::*;
 
@@ -148,15 +217,17 @@ mod tests {
             (Some(MOVED), ["data/data/a", "data/state/b"]),
             (Some(COMPLETE), ["data/data/a", "data/state/b"]),
         ] {
-            let Some(root) = volume(mark, &paths) else { return };
-            for open in [user_directory, convert, user_directory] {
-                let seen = open(root.path()).unwrap();
-                assert!(
-                    seen.join("data/a").exists() && seen.join("state/b").exists(),
-                    "{paths:?}"
-                );
+            for first in [user_directory, convert] {
+                let Some(root) = volume(mark, &paths) else { return };
+                for open in [first, convert, user_directory] {
+                    let seen = open(root.path()).unwrap();
+                    assert!(
+                        seen.join("data/a").exists() && seen.join("state/b").exists(),
+                        "{paths:?}"
+                    );
+                }
+                assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
             }
-            assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
         }
     }
 
@@ -174,6 +245,51 @@ mod tests {
             convert(root.path()).unwrap_err();
             assert_eq!(attribute(root.path(), MARK).unwrap().as_deref(), mark);
         }
+    }
+
+    /// Runs a test on a small file system.
+    fn with_mount(test: impl FnOnce(&Path)) {
+        let root = tempfile::tempdir().unwrap();
+        if let Err(error) = mount("none", root.path(), "tmpfs", MountFlags::empty(), c"size=8m") {
+            return stor_test_support::skipped("the NFS layout", format_args!("mounting tmpfs: {error}"));
+        }
+        // The descriptor keeps the file system until the test ends, however it does.
+        let directory = File::open(root.path()).unwrap();
+        unmount(root.path(), UnmountFlags::DETACH).unwrap();
+        test(Path::new(&format!("/proc/self/fd/{}/.", directory.as_raw_fd())));
+    }
+
+    #[test]
+    fn file_that_cannot_move_leaves_the_volume_as_it_was() {
+        with_mount(|root| {
+            let names = ["a", "keep", "z"];
+            let [_, keep, _] = names.map(|name| File::create(root.join(name)).unwrap());
+            if let Err(error) = ioctl_setflags(keep, IFlags::IMMUTABLE) {
+                return stor_test_support::skipped(
+                    "the NFS layout",
+                    format_args!("immutable files: {error}"),
+                );
+            }
+            assert!(convert(root).unwrap_err().to_string().contains("keep"));
+            assert_eq!(attribute(root, MARK).unwrap(), None);
+            assert!(names.iter().all(|name| root.join(name).exists()) && !root.join(TEMPORARY).exists());
+        });
+    }
+
+    #[test]
+    fn full_volume_is_not_converted_but_has_room_for_clients_later() {
+        with_mount(|root| {
+            let fill = || fs::write(root.join("large"), vec![1; 9 << 20]).unwrap_err();
+            fill();
+            convert(root).unwrap_err();
+            fs::remove_file(user_directory(root).unwrap().join("large")).unwrap();
+            make_room_for_clients(root).unwrap();
+            for _ in 0..2 {
+                fill();
+                make_room_for_clients(root).unwrap();
+                assert_eq!(free_bytes(root).unwrap(), MIN_FREE_BYTES);
+            }
+        });
     }
 
     #[test]

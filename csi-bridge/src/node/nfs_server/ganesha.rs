@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ServerArgs;
 use crate::nfs;
+use crate::node::layout;
 
 /// Linux clients also give up a silent connection after this time.
 const LEASE_SECONDS: u32 = 15;
@@ -119,6 +120,7 @@ impl Ganesha<'_> {
                 )?)
             };
             let mut clients = read()?;
+            make_room(&config.state).await?;
             configure(&clients)?;
             let path = args
                 .satellite
@@ -147,6 +149,7 @@ impl Ganesha<'_> {
                     continue;
                 };
                 clients = changed;
+                make_room(&config.state).await?;
                 if let Err(error) = configure(&clients) {
                     tracing::warn!(%error, "keeping the previous clients");
                 } else if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
@@ -174,6 +177,14 @@ impl Ganesha<'_> {
             drop(child.wait().await);
         }
     }
+}
+
+async fn make_room(state: &Path) -> anyhow::Result<()> {
+    let state = state.to_owned();
+    if let Err(error) = tokio::task::spawn_blocking(move || layout::make_room_for_clients(&state)).await? {
+        tracing::warn!(%error, "cannot reserve space for the records of clients; expand the claim if it is full");
+    }
+    Ok(())
 }
 
 async fn listens(mut address: SocketAddr) {
