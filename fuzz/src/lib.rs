@@ -28,6 +28,8 @@ mod engine;
 mod kernel;
 mod mountinfo;
 mod nbd;
+#[cfg(feature = "daemons")]
+mod netlink;
 mod replica;
 #[cfg(feature = "daemons")]
 mod rest;
@@ -87,6 +89,8 @@ pub const ENTRIES: &[Entry] = &[
     entry("nbd-requests", nbd::requests, 64, 4 << 10),
     entry("fuse", kernel::requests, 64, 64 << 10),
     entry("mountinfo", mountinfo::table, 16, 4 << 10),
+    #[cfg(feature = "daemons")]
+    entry("netlink", netlink::address, 64, 4 << 10),
     #[cfg(feature = "daemons")]
     entry("sizes-and-names", text::sizes_and_names, 256, 4 << 10),
     #[cfg(feature = "daemons")]

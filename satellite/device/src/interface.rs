@@ -51,7 +51,8 @@ pub fn addresses() -> io::Result<Vec<Address>> {
     Ok(all.iter().filter_map(|body| decode_address(body)).collect())
 }
 
-fn decode_address(body: &[u8]) -> Option<Address> {
+/// Decodes the body of an `RTM_NEWADDR` message. Returns `None` for an address that [`addresses`] omits.
+pub fn decode_address(body: &[u8]) -> Option<Address> {
     let (&[family, prefix, _, scope, ..], attributes) = body.split_first_chunk::<ADDRESS_HEADER>()?;
     let bytes =
         attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))?;
