@@ -172,6 +172,10 @@ impl<P: Payload> Replica<P> {
     /// second attempt it counts the errors.
     //= docs/dev/replication.md#K4
     fn reread(&mut self, op: u64, sectors: &[Checked], out: &mut Vec<Command<P>>) -> bool {
+        // A failed flush may have dropped cached writes, which is no damage on the disk (R15). The read still fails.
+        if self.superblock.failed {
+            return false;
+        }
         let is_error = |sector: &&Checked| {
             sector.verdict == Verdict::Damaged && sector.entry != damaged(sector.checksum)
         };
