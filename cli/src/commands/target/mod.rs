@@ -80,9 +80,16 @@ async fn set(context: &Context, args: args::SetArgs) -> Result<(), Failure> {
             "warning: a name given with --disallow was not listed; the target admits {admitted}"
         ));
     }
-    if !change.rotate.is_empty() {
-        context.out.remark(&format!(
-            "update the initiators now, or they cannot reconnect: `storctl target describe {name} --show-secrets`"
+    let was_listed = |name: &String| before.iter().any(|one| one.eq_ignore_ascii_case(name.trim()));
+    if !change.rotate.is_empty() || change.secret.is_some() && change.allow.iter().any(was_listed) {
+        let steps = if target.protocol == TargetProtocol::Iscsi {
+            "stop using the disk, log out, and log in with the new secret"
+        } else {
+            "write the new secret to /sys/class/nvme/nvmeN/dhchap_secret"
+        };
+        note(&format!(
+            "warning: a connected initiator keeps its old secret, and loses the disk in the next move or \
+             failover; on each one, {steps} (`storctl target describe {name} --show-secrets`)"
         ));
     }
     context.out.object(&target, render::summary)

@@ -75,6 +75,11 @@ pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> 
         })
         .await?
     };
+    if volume.attachments.iter().any(|one| one.transport == "ublk") {
+        context.out.remark(
+            "before Linux 6.16, a ublk device keeps its size until you reattach the volume or move its target",
+        );
+    }
     context.out.object(&volume, |volume| {
         let current = size::format(volume.size_bytes);
         match volume.growing_to_bytes {

@@ -28,9 +28,14 @@ pub fn target(facts: &Facts<'_>) -> Target {
     target.sector_size = facts.volume.format.sector_bytes();
     (target.created, target.revision) = (row.created.clone(), row.revision);
     let (condition, reason) = facts.condition();
+    let is_unlisted = facts
+        .nodes
+        .iter()
+        .any(|node| facts.gateway() == Some(&node.name) && !facts.admits(node));
     target.state = match (row.phase, condition) {
         (TargetPhase::Creating, _) => TargetState::Creating,
         (TargetPhase::Deleting, _) => TargetState::Deleting,
+        (_, Condition::Serving) if is_unlisted && !target.standby.is_empty() => TargetState::Moving,
         (_, Condition::Serving) => TargetState::Serving,
         (_, Condition::Starting) => TargetState::Starting,
         // A new leader presumes the node to be online.
