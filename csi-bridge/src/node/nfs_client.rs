@@ -26,6 +26,8 @@ use crate::wait::Poller;
 
 /// A new Service takes a moment to reach the node, and a connection from before that is never answered.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The server closes the connection of an unlisted client at once.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The arguments of an NFS mount.
 #[derive(Clone, Debug)]
@@ -82,9 +84,6 @@ impl Share {
         let remedy = match Errno::from_io_error(error) {
             Some(Errno::NODEV | Errno::PROTONOSUPPORT) => {
                 "the node's kernel needs the NFS 4.2 client (module nfsv4)"
-            }
-            Some(Errno::NOENT | Errno::ACCESS | Errno::PERM) => {
-                "if this persists, add the node's source address to its annotation stor.dev/nfs-addresses"
             }
             _ => "check the mount options, and see the node's kernel log",
         };
@@ -200,8 +199,17 @@ async fn wait_for_server(volume: &str, server: SocketAddr, until: Instant) -> Re
             until.min(Instant::now() + CONNECT_TIMEOUT),
             TcpStream::connect(server),
         );
-        if let Ok(Ok(_)) = attempt.await {
-            return Ok(());
+        if let Ok(Ok(connection)) = attempt.await {
+            if timeout_at(Instant::now() + REFUSAL_TIMEOUT, connection.peek(&mut [0]))
+                .await
+                .is_err()
+            {
+                return Ok(());
+            }
+            return Err(Status::unavailable(format!(
+                "the NFS server of volume {volume} refuses this node; if this persists, add the node's source \
+                 address to its annotation stor.dev/nfs-addresses"
+            )));
         }
         poller.wait(&silent_message(volume)).await?;
     }

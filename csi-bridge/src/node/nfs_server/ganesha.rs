@@ -1,20 +1,20 @@
 //! The configuration and the process of NFS-Ganesha.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::ServerArgs;
+use super::{ServerArgs, relay};
 use crate::nfs;
 use crate::node::layout;
 
@@ -39,38 +39,19 @@ pub(super) struct Config {
 impl Config {
     /// Clients reclaim locks only from a server with the same scope and owner. File handles contain the file
     /// system's UUID, which Ganesha reads from the device.
-    fn render(&self, clients: &str) -> anyhow::Result<String> {
-        let networks = nfs::networks(clients).map_err(anyhow::Error::msg)?;
-        let clients: Vec<_> = networks.iter().map(IpNet::to_string).collect();
-        let clients = if clients.is_empty() {
-            String::new()
-        } else {
-            format!(
-                "CLIENT {{ Clients = {}; Protocols = 4; Access_Type = RW; }}",
-                clients.join(", ")
-            )
-        };
+    fn render(&self, port: u16) -> anyhow::Result<String> {
         let (id, pseudo) = (
             quoted(self.volume_id.as_ref())?,
             quoted(&Path::new("/").join(&self.volume))?,
         );
         let (data, state) = (quoted(&self.data)?, quoted(&self.state)?);
-        let (address, port) = (self.listen.ip(), self.listen.port());
-        // The default covers both IP versions, whereas `::` needs an IPv6 address on the machine.
-        let address = if address.is_unspecified() {
-            String::new()
-        } else {
-            format!("Bind_Addr = {address};")
-        };
         Ok(format!(
             include_str!("ganesha.conf"),
-            address = address,
             port = port,
             id = id,
             pseudo = pseudo,
             data = data,
             state = state,
-            clients = clients,
             lease = LEASE_SECONDS,
             grace = GRACE_SECONDS,
         ))
@@ -108,20 +89,9 @@ impl Ganesha<'_> {
             }
             let (args, config) = (self.args, &self.config);
             let file = args.directory.join("ganesha.conf");
-            let read = || {
-                std::fs::read_to_string(&args.clients_file)
-                    .with_context(|| format!("cannot read {}", args.clients_file.display()))
-            };
-            let configure = |clients: &str| {
-                anyhow::Ok(stor_host::atomic_file::replace(
-                    &file,
-                    config.render(clients)?.as_bytes(),
-                    0o600,
-                )?)
-            };
-            let mut clients = read()?;
             make_room(&config.state).await?;
-            configure(&clients)?;
+            let private = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?.local_addr()?;
+            stor_host::atomic_file::replace(&file, config.render(private.port())?.as_bytes(), 0o600)?;
             let path = args
                 .satellite
                 .with_file_name("engines")
@@ -140,27 +110,19 @@ impl Ganesha<'_> {
             let child = self.child.insert(child);
             tokio::select! {
                 exit = child.wait() => bail!("NFS-Ganesha did not start ({}); see the log", exit?),
-                result = timeout(START_TIMEOUT, listens(config.listen)) => result.context("NFS-Ganesha does not listen")?,
+                result = timeout(START_TIMEOUT, listens(private)) => result.context("NFS-Ganesha does not listen")?,
             }
-            tracing::info!(volume = args.volume, clients, "serving");
-            self.status.send_replace(nfs::status_line(&clients));
-            while timeout(POLL_INTERVAL, child.wait()).await.is_err() {
-                let Some(changed) = read().ok().filter(|found| *found != clients) else {
-                    continue;
-                };
-                clients = changed;
-                make_room(&config.state).await?;
-                if let Err(error) = configure(&clients) {
-                    tracing::warn!(%error, "keeping the previous clients");
-                } else if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-                    kill_process(pid, Signal::HUP)?;
-                    // Ganesha does not acknowledge the reload.
-                    sleep(POLL_INTERVAL).await;
-                    tracing::info!(clients, "changed the admitted clients");
-                    self.status.send_replace(nfs::status_line(&clients));
-                }
+            let listener = TcpListener::bind(config.listen)
+                .await
+                .with_context(|| format!("cannot listen on {}", config.listen))?;
+            let admitted = watch::Sender::default();
+            tokio::select! {
+                // The first list must apply before the first connection.
+                biased;
+                failure = follow_clients(&args.clients_file, &config.state, &admitted, self.status) => return failure,
+                never = relay::run(listener, private, admitted.subscribe()) => match never {},
+                _ = child.wait() => tracing::warn!("NFS-Ganesha has exited; restarting it"),
             }
-            tracing::warn!("NFS-Ganesha has exited; restarting it");
         }
     }
 
@@ -179,6 +141,34 @@ impl Ganesha<'_> {
     }
 }
 
+/// Applies each version of the list of clients, and then confirms it in `status`.
+async fn follow_clients(
+    file: &Path,
+    state: &Path,
+    admitted: &watch::Sender<BTreeSet<IpNet>>,
+    status: &watch::Sender<String>,
+) -> anyhow::Result<Infallible> {
+    let read = || std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
+    let apply = |clients: &str| {
+        admitted.send_replace(nfs::networks(clients).map_err(anyhow::Error::msg)?);
+        status.send_replace(nfs::status_line(clients));
+        tracing::info!(clients, "serving");
+        anyhow::Ok(())
+    };
+    let mut clients = read()?;
+    apply(&clients)?;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if let Some(changed) = read().ok().filter(|found| *found != clients) {
+            clients = changed;
+            make_room(state).await?;
+            if let Err(error) = apply(&clients) {
+                tracing::warn!(%error, "keeping the previous clients");
+            }
+        }
+    }
+}
+
 async fn make_room(state: &Path) -> anyhow::Result<()> {
     let state = state.to_owned();
     if let Err(error) = tokio::task::spawn_blocking(move || layout::make_room_for_clients(&state)).await? {
@@ -187,10 +177,7 @@ async fn make_room(state: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn listens(mut address: SocketAddr) {
-    if address.ip().is_unspecified() {
-        address.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    }
+async fn listens(address: SocketAddr) {
     while TcpStream::connect(address).await.is_err() {
         sleep(POLL_INTERVAL).await;
     }
@@ -201,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_and_plain_names_reach_the_configuration() {
+    fn only_plain_names_reach_the_configuration() {
         let mut config = Config {
             volume: "kc1.a".to_owned(),
             volume_id: "id".to_owned(),
@@ -209,11 +196,8 @@ mod tests {
             data: "/v/data".into(),
             state: "/v/state".into(),
         };
-        assert!(!config.render("").unwrap().contains("RW"));
-        let text = config.render("fd00::1 10.0.0.0/24").unwrap();
-        assert!(text.contains("Clients = 10.0.0.0/24, fd00::1/128;"), "{text}");
-        config.render("10.0.0.1; }").unwrap_err();
+        assert!(config.render(7).unwrap().contains(r#"Path = "/v/data";"#));
         config.data = "/v\"".into();
-        config.render("").unwrap_err();
+        config.render(7).unwrap_err();
     }
 }

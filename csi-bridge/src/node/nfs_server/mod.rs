@@ -5,6 +5,7 @@
 
 mod device;
 mod ganesha;
+mod relay;
 
 use std::collections::HashMap;
 use std::convert::Infallible;

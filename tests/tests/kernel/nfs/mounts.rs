@@ -27,11 +27,10 @@ fn only_listed_clients_have_access() -> anyhow::Result<()> {
         second.vm.run("touch /pod/file")?;
 
         server.admit(&["v1"])?;
-        wait::until(wait::LONG, "the mount has lost its access", || {
-            Ok(second.vm.try_run("touch /pod/file")?.status != 0)
-        })?;
+        second.vm.run("! timeout --signal KILL 10 mkdir /pod/late")?;
         second.unmount()?;
         second.refusal()?;
+        first.vm.run("! test -e /pod/late")?;
         first.vm.run("workload progress hold")?;
         first.stop("hold").map(drop)
     })
