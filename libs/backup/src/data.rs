@@ -34,6 +34,16 @@ pub trait Sink: Send + Sync {
     fn existing(&self, offset: u64, len: usize) -> io::Result<Option<Vec<u8>>>;
 }
 
+/// An existing volume that a restore overwrites. [`Sink::existing`] reads it, and a chunk that cannot be read is
+/// overwritten. Ranges start at a multiple of [`crate::CHUNK_SIZE`], and are at most 1 GiB long.
+pub trait Target: Sink {
+    /// Returns the sorted ranges within `range` that may hold data. It may report too much.
+    fn data_ranges(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>>;
+
+    /// Makes a range read as zeroes, and deallocates it.
+    fn zero(&self, range: Range<u64>) -> io::Result<()>;
+}
+
 /// A regular file as a source. Its holes are not read.
 #[derive(Debug)]
 pub struct FileSource(File);

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::error::{Error, ErrorKind};
+pub use crate::history::{History, HistoryQuery};
 use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
@@ -33,6 +34,25 @@ pub enum Task {
     Verify(Record),
     /// Delete backups of one volume.
     Delete(Deletion),
+    /// Make an existing volume equal to a backup.
+    Overwrite(Box<Overwrite>),
+}
+
+/// A restore into an existing volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Overwrite {
+    /// The backup.
+    pub record: Record,
+    /// ID of the volume that is overwritten.
+    pub target: Uuid,
+    /// Name of that volume.
+    pub target_name: String,
+    /// Size of that volume, which is at least that of the backup. The excess becomes zeroes.
+    pub size_bytes: u64,
+    /// A backup that the volume equals, except in the chunks in which that backup and `record` differ.
+    pub base: Option<Record>,
+    /// The epoch of the engine through which the job writes.
+    pub epoch: u64,
 }
 
 /// The backups that a job deletes.
@@ -119,6 +139,7 @@ impl Task {
         match self {
             Self::Backup(description) => Some(description),
             Self::Restore { record, .. } | Self::Verify(record) => Some(&record.description),
+            Self::Overwrite(overwrite) => Some(&overwrite.record.description),
             Self::Delete(_) => None,
         }
     }
@@ -127,7 +148,7 @@ impl Task {
     pub fn run(&self) -> Option<&Run> {
         match self {
             Self::Backup(Description { run, .. }) | Self::Delete(Deletion { run, .. }) => run.as_ref(),
-            Self::Restore { .. } | Self::Verify(_) => None,
+            Self::Restore { .. } | Self::Verify(_) | Self::Overwrite(_) => None,
         }
     }
 }
@@ -166,6 +187,8 @@ pub enum Operation {
     Open,
     /// List backups.
     List(Query),
+    /// Find the newest backups of a volume, from all clusters.
+    History(HistoryQuery),
 }
 
 /// The response to a [`Request`].
@@ -183,6 +206,9 @@ pub struct Reply {
     /// After a test: why the node can restore, but cannot back up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_error: Option<String>,
+    /// The result of [`Operation::History`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
 }
 
 /// An error in the form in which it is sent.
@@ -215,6 +241,9 @@ pub struct OwnedBackup {
     /// Its manifest or one of its packs is missing or known to be damaged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_damaged: bool,
+    /// The name of its volume, if that differs from the new backup's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
 }
 
 /// What a job has done so far, or its result.
@@ -232,6 +261,12 @@ pub struct Summary {
     /// The job has failed because its backup is damaged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_damage: bool,
+    /// Bytes that were downloaded, including metadata.
+    #[serde(default)]
+    pub downloaded_bytes: u64,
+    /// After a backup: the evidence that another cluster also acts as the volume's primary. `owned` is then empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rival: Option<String>,
 }
 
 impl Summary {
@@ -240,6 +275,7 @@ impl Summary {
         Self {
             read_bytes: progress.read.load(Relaxed),
             uploaded_bytes: progress.uploaded.load(Relaxed),
+            downloaded_bytes: progress.downloaded.load(Relaxed),
             ..Self::default()
         }
     }
@@ -265,6 +301,7 @@ impl Summary {
                 name: record.description.backup.name,
                 snapshot_id: record.description.snapshot_id,
                 planned,
+                volume: None,
             });
         }
         Ok(summary)

@@ -16,6 +16,7 @@ mod error;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+mod history;
 mod index;
 pub mod job;
 mod location;
@@ -30,7 +31,7 @@ mod store;
 mod tests;
 mod volume;
 
-pub use data::{FileSink, FileSource, Sink, Source};
+pub use data::{FileSink, FileSource, Sink, Source, Target};
 pub use error::{Error, ErrorKind};
 pub use format::CHUNK_SIZE;
 pub use progress::{Progress, Throttle};

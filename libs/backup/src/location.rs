@@ -242,6 +242,8 @@ impl Settings {
             ca_certificates: self.ca_certificates.as_deref().map(certificates).transpose()?,
             passphrase: self.passphrase,
             repository_id: self.repository_id,
+            proxy: self.proxy,
+            virtual_hosted: self.virtual_hosted,
         })
     }
 }

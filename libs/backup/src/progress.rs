@@ -22,6 +22,7 @@ pub struct Progress {
     total: AtomicU64,
     pub(crate) read: AtomicU64,
     pub(crate) uploaded: AtomicU64,
+    pub(crate) downloaded: AtomicU64,
     activity: AtomicU64,
     cancelled: AtomicBool,
 }

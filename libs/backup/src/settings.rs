@@ -33,7 +33,7 @@ pub enum Credentials {
 }
 
 /// The settings of a repository. The catalogue stores their JSON form, and the leader sends it to storage nodes.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Settings {
     /// `s3://BUCKET/PREFIX` or `file:///PATH`.
     pub url: String,
@@ -50,4 +50,40 @@ pub struct Settings {
     /// The ID of the repository that the location must hold. `None` accepts any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository_id: Option<uuid::Uuid>,
+    /// `http://[USER:PASSWORD@]HOST[:PORT]`: the proxy for requests to S3. Show only [`Self::public_proxy`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Requests name the bucket in the host name instead of the path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_hosted: bool,
+}
+
+impl Settings {
+    /// Returns the URL of the proxy without its user and password.
+    pub fn public_proxy(&self) -> Option<String> {
+        let proxy = self.proxy.as_deref()?;
+        let Some((_, host)) = proxy.rsplit_once('@') else {
+            return Some(proxy.to_owned());
+        };
+        let scheme = ["http://", "https://"]
+            .into_iter()
+            .find(|scheme| proxy.starts_with(scheme));
+        Some(format!("{}{host}", scheme.unwrap_or_default()))
+    }
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("url", &self.url)
+            .field("endpoint", &self.endpoint)
+            .field("region", &self.region)
+            .field("credentials", &self.credentials)
+            .field("ca_certificates", &self.ca_certificates)
+            .field("passphrase", &self.passphrase)
+            .field("repository_id", &self.repository_id)
+            .field("proxy", &self.public_proxy())
+            .field("virtual_hosted", &self.virtual_hosted)
+            .finish()
+    }
 }
