@@ -209,7 +209,8 @@ impl Client {
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str, filter: &Filter) -> Result<Vec<T>, Error> {
-        let mut query = String::new();
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
+        let mut query = query.to_owned();
         for (key, value) in [
             ("node", &filter.node),
             ("volume", &filter.volume),

@@ -27,7 +27,9 @@ mod token;
 mod volume;
 
 pub use annotation::Annotation;
-pub use backup::{Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME};
+pub use backup::{
+    Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup,
+};
 pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot, PoolDetails};
 pub use engine::{
     Engine, EngineIssue, EngineRollbackSpec, EngineRollout, EngineRolloutState, EngineUpgradeSpec,
@@ -47,7 +49,8 @@ pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacl
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{
-    SCHEDULE_PROPERTY, Schedule, ScheduleFailure, ScheduleSpec, ScheduleState, ScheduleTarget,
+    SCHEDULE_PROPERTY, Schedule, ScheduleChange, ScheduleFailure, ScheduleRun, ScheduleSpec, ScheduleState,
+    ScheduleTarget,
 };
 pub use settings::{ClassChange, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SILENCE_TIMEOUT_MS, ReplicaCountChange};
 pub use snapshot::{

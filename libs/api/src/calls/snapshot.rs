@@ -2,8 +2,8 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    Page, RestoreRequest, Schedule, ScheduleSpec, Snapshot, SnapshotDetails, SnapshotsRequest, SnapshotsSpec,
-    Volume,
+    Page, RestoreRequest, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec, Snapshot, SnapshotDetails,
+    SnapshotsRequest, SnapshotsSpec, Volume,
 };
 
 /// Starts to create snapshots at the same instant. Poll them until they are ready or have failed.
@@ -48,6 +48,18 @@ pub fn undo_roll_back(volume: &str, name: &str) -> Call<Volume> {
 /// Creates a snapshot schedule.
 pub fn create_schedule(spec: &ScheduleSpec) -> Call<Schedule> {
     Call::new(Method::POST, &["schedules"]).body(spec).returning()
+}
+
+/// Changes, pauses or resumes a schedule.
+pub fn change_schedule(name: &str, change: &ScheduleChange) -> Call<Schedule> {
+    Call::new(Method::PATCH, &["schedules", name])
+        .body(change)
+        .returning()
+}
+
+/// Starts a run of a schedule now. Poll its snapshots or backup jobs, and the schedule's failures.
+pub fn run_schedule(name: &str) -> Call<ScheduleRun> {
+    Call::new(Method::POST, &["schedules", name, "run"]).returning()
 }
 
 /// Deletes a snapshot schedule. Its snapshots are kept.

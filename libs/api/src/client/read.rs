@@ -276,6 +276,19 @@ impl Client {
         self.list("/api/v1/volumes", filter).await
     }
 
+    /// Like [`Client::volumes_with_details`], but only those without a backup of data from the last `age`.
+    pub async fn volumes_without_backup(
+        &self,
+        filter: &Filter,
+        age: std::time::Duration,
+    ) -> Result<Vec<VolumeDetails>, Error> {
+        self.list(
+            &format!("/api/v1/volumes?no_backup_within={}s", age.as_secs()),
+            filter,
+        )
+        .await
+    }
+
     /// Like [`Client::volume`], with the volume's format.
     pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, Error> {
         self.get(&format!("/api/v1/volumes/{}", segment(name))).await

@@ -91,6 +91,29 @@ pub struct Backup {
     pub damage: Option<String>,
 }
 
+/// The newest good backup that this cluster has made of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LastBackup {
+    /// Remote name.
+    pub remote: String,
+    /// Backup name.
+    pub name: String,
+    /// Time of the data: when the snapshot was taken.
+    pub created: String,
+}
+
+impl LastBackup {
+    /// The backup `name` in `remote`, of a snapshot from the time `created`.
+    pub fn new(remote: String, name: String, created: String) -> Self {
+        Self {
+            remote,
+            name,
+            created,
+        }
+    }
+}
+
 /// What a backup job does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -99,7 +122,7 @@ pub enum BackupJobKind {
     /// Uploads a snapshot.
     #[default]
     Backup,
-    /// Fills a new volume from a backup.
+    /// Fills a new volume from a backup, or overwrites an existing one.
     Restore,
     /// Downloads a backup and checks every chunk.
     Verify,
@@ -168,9 +191,15 @@ pub struct BackupJob {
     pub volume: String,
     /// Backup name. A job that prunes lists several, separated by commas.
     pub name: String,
-    /// For a restore: name of the new volume.
+    /// For a restore: name of the volume that receives the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// Whether the restore overwrites an existing volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_place: bool,
+    /// For a restore in place: the snapshot of `target` that has its previous content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
     /// The tenant that owns the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
@@ -187,6 +216,9 @@ pub struct BackupJob {
     pub read_bytes: u64,
     /// Bytes that were uploaded.
     pub uploaded_bytes: u64,
+    /// Bytes that were downloaded.
+    #[serde(default)]
+    pub downloaded_bytes: u64,
     /// Why the job waits, retries or has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

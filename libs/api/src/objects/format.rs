@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    ChecksumStatus, Checksums, ClassSpec, Locality, LocalityStatus, Volume, VolumeAdoption, VolumeSpec,
+    ChecksumStatus, Checksums, ClassSpec, LastBackup, Locality, LocalityStatus, Volume, VolumeAdoption,
+    VolumeSpec,
 };
 
 /// The sector size of a volume that requests none.
@@ -144,6 +145,18 @@ pub struct VolumeDetails {
     /// Whether the volume has a replica where it is used. Absent if its data locality is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locality: Option<LocalityStatus>,
+    /// The newest good backup. Absent if the cluster knows of none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<LastBackup>,
+    /// Names of the schedules that cover the volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<String>,
+    /// Whether the volume is the standby of a mirror. It cannot be attached until it is promoted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
+    /// Whether a restore in place has begun and not succeeded. The volume cannot be attached meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_incomplete: bool,
 }
 
 impl VolumeDetails {
@@ -164,6 +177,10 @@ impl VolumeDetails {
             protected: false,
             checksums: ChecksumStatus::default(),
             locality: None,
+            last_backup: None,
+            schedules: Vec::new(),
+            standby: false,
+            restore_incomplete: false,
         }
     }
 }

@@ -54,6 +54,12 @@ pub struct RemoteSpec {
     /// PEM certificates that the endpoint's certificate is verified against, instead of the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificates: Option<String>,
+    /// URL of an HTTP proxy, which may include a user and a password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Put the bucket into the host name of requests instead of their path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_hosted: bool,
     /// Encrypts the backups. They cannot be restored without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passphrase: Option<Secret>,
@@ -82,6 +88,21 @@ pub struct RemoteChange {
     /// Tenants that may no longer use the remote. Their backups are kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoke: Vec<String>,
+    /// A new URL of the service, which must hold the same repository. An empty value selects Amazon S3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// S3 region. An empty value selects the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// PEM certificates that the endpoint is verified against. An empty value selects the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_certificates: Option<String>,
+    /// URL of an HTTP proxy. An empty value removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Put the bucket into the host name of requests instead of their path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub virtual_hosted: Option<bool>,
 }
 
 /// A remote. A tenant sees only the remotes that were granted to it, without their location.
@@ -99,6 +120,12 @@ pub struct Remote {
     /// S3 region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// URL of the HTTP proxy, without its credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Whether the bucket is in the host name of requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_hosted: bool,
     /// Whether the nodes use the credentials of their cloud instances.
     pub instance_credentials: bool,
     /// Whether the backups are encrypted.

@@ -17,7 +17,7 @@ pub const SCHEDULE_PROPERTY: &str = "stor/schedule";
 pub struct ScheduleSpec {
     /// Schedule name, of at most 49 characters.
     pub name: String,
-    /// When to run: minute, hour, day of the month, month and weekday, in UTC.
+    /// When to run: minute, hour, day of the month, month and weekday, in `time_zone`.
     pub cron: String,
     /// Cover the volume with this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,6 +50,21 @@ pub struct ScheduleSpec {
     /// Number of months for which the newest snapshot is kept.
     #[serde(default)]
     pub keep_monthly: u16,
+    /// IANA name of the time zone, such as `Europe/Vienna`. Default: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// Take the snapshots of all volumes at one instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
+    /// Verify the backups of every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub verify_every: u16,
+    /// Read and upload all data in every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub full_every: u16,
+    /// Start no runs, except those that are requested.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 impl ScheduleSpec {
@@ -63,13 +78,85 @@ impl ScheduleSpec {
     }
 }
 
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(count: &u16) -> bool {
+    *count == 0
+}
+
+/// Request to change a schedule. Absent fields keep their values. The schedule keeps its snapshots and backups, and
+/// applies the new retention rules to them after its next run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ScheduleChange {
+    /// When to run: minute, hour, day of the month, month and weekday.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
+    /// IANA name of the time zone, or `UTC`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// Cover this volume instead of the current target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// Cover the volumes of this class instead of the current target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Cover the volumes with all of these properties instead of the current target.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub selector: BTreeMap<String, String>,
+    /// Freeze the mounted file system of each volume for its snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<bool>,
+    /// Take the snapshots of all volumes at one instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<bool>,
+    /// Number of newest snapshots to keep of each volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<u16>,
+    /// Number of days for which the newest snapshot is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<u16>,
+    /// Number of weeks for which the newest snapshot is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u16>,
+    /// Number of months for which the newest snapshot is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_monthly: Option<u16>,
+    /// Verify the backups of every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_every: Option<u16>,
+    /// Read and upload all data in every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_every: Option<u16>,
+    /// Start no runs, except those that are requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<bool>,
+}
+
+/// A run of a schedule that was started on request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ScheduleRun {
+    /// Schedule name.
+    pub schedule: String,
+    /// Time of the run, as in the schedule's `last_run` and in its failures.
+    pub run: String,
+    /// Name of the run's snapshots and backups.
+    pub name: String,
+    /// The volumes that matched at the start, or `_catalogue`.
+    pub volumes: Vec<String>,
+    /// The remote that receives the backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<String>,
+}
+
 /// A snapshot schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Schedule {
     /// Schedule name.
     pub name: String,
-    /// When it runs: minute, hour, day of the month, month and weekday, in UTC.
+    /// When it runs: minute, hour, day of the month, month and weekday, in `time_zone`.
     pub cron: String,
     /// The volumes that it covers.
     pub target: ScheduleTarget,
@@ -87,7 +174,23 @@ pub struct Schedule {
     pub keep_weekly: u16,
     /// Number of months for which the newest snapshot is kept.
     pub keep_monthly: u16,
-    /// State of the schedule.
+    /// IANA name of the time zone, such as `Europe/Vienna`. Default: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// Take the snapshots of all volumes at one instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
+    /// Verify the backups of every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub verify_every: u16,
+    /// Read and upload all data in every Nth run. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub full_every: u16,
+    /// Start no runs, except those that are requested.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// State of the runs. It is `ready` for an idle schedule that is `paused` or has no `volumes`.
+    #[serde(serialize_with = "released_state")]
     pub state: ScheduleState,
     /// Planned time of the latest run. Absent before the first run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,7 +215,26 @@ pub struct Schedule {
     pub revision: u64,
 }
 
+/// Clients of release 0.2.0 reject a response with a state that they do not know.
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn released_state<S: serde::Serializer>(state: &ScheduleState, serializer: S) -> Result<S::Ok, S::Error> {
+    match state {
+        ScheduleState::Paused | ScheduleState::Empty => ScheduleState::Ready,
+        other => *other,
+    }
+    .serialize(serializer)
+}
+
 impl Schedule {
+    /// The state to show, which tells a paused or empty schedule from one that is ready.
+    pub fn effective_state(&self) -> ScheduleState {
+        match self.state {
+            ScheduleState::Ready if self.paused => ScheduleState::Paused,
+            ScheduleState::Ready if self.volumes == 0 && !self.target.catalogue => ScheduleState::Empty,
+            other => other,
+        }
+    }
+
     /// The retention rules as text, such as `last 3, 7 daily`.
     pub fn describe_retention(&self) -> String {
         let periods = [
@@ -179,16 +301,24 @@ pub enum ScheduleState {
     Missed,
     /// The latest snapshot of at least one volume failed.
     Failed,
+    /// The schedule is paused. See [`Schedule::effective_state`].
+    #[serde(skip_deserializing)]
+    Paused,
+    /// No volume matches. See [`Schedule::effective_state`].
+    #[serde(skip_deserializing)]
+    Empty,
 }
 
 impl ScheduleState {
-    /// The name of the state in JSON.
+    /// The name of the state.
     pub fn word(self) -> &'static str {
         match self {
             Self::Ready => "ready",
             Self::Running => "running",
             Self::Missed => "missed",
             Self::Failed => "failed",
+            Self::Paused => "paused",
+            Self::Empty => "empty",
         }
     }
 }
