@@ -19,6 +19,7 @@ pub mod fuzzing;
 mod history;
 mod index;
 pub mod job;
+pub mod lineage;
 mod location;
 mod probe;
 mod progress;

@@ -6,6 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::lineage::{Alias, Group, Lineage};
+
 /// The names that identify a backup in its repository.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct BackupName {
@@ -58,6 +60,18 @@ pub struct Description {
     /// The job must take nothing from an earlier backup. A record does not store this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
+    /// The place of the backup among those that other clusters have made of the volume.
+    #[serde(default, skip_serializing_if = "Lineage::is_default")]
+    pub lineage: Lineage,
+    /// The volumes that were captured at the same instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Group>,
+    /// The settings of the run's schedule, as the catalogue stores them. A promotion recreates it from these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<serde_json::Value>,
+    /// A further base for finding the changed blocks. A record does not store this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alias: Option<Alias>,
 }
 
 /// A run of a schedule.
