@@ -14,6 +14,7 @@ mod format;
 mod freeze;
 mod io;
 mod locality;
+mod mirror;
 mod node;
 mod node_check;
 mod pool;
@@ -28,7 +29,7 @@ mod volume;
 
 pub use annotation::Annotation;
 pub use backup::{
-    Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup,
+    Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup, RestoreInto,
 };
 pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot, PoolDetails};
 pub use engine::{
@@ -41,6 +42,7 @@ pub use format::{
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
+pub use mirror::{Mirror, MirrorSpec, MirrorState, MirrorSwitch, MirrorsSwitched};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
     Transport,

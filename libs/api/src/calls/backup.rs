@@ -4,7 +4,7 @@
 //! is unfinished returns the same job.
 
 use super::{Call, Method};
-use crate::objects::{BackupJob, BackupSpec, Remote, RemoteChange, RemoteSpec, RestoreSpec};
+use crate::objects::{BackupJob, BackupSpec, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreSpec};
 
 /// Identifies a backup.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +68,15 @@ pub fn create_backup(remote: &str, spec: &BackupSpec) -> Call<BackupJob> {
 /// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
 pub fn restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> Call<BackupJob> {
     backup.call(Method::POST, &["restore"]).body(spec).returning()
+}
+
+/// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
+pub fn restore_backup_into(backup: BackupRef<'_>, volume: &str) -> Call<BackupJob> {
+    let volume = volume.to_owned();
+    backup
+        .call(Method::POST, &["restore-into"])
+        .body(&RestoreInto { volume })
+        .returning()
 }
 
 /// Starts to check every chunk of a backup. The job fails if one is damaged.

@@ -5,9 +5,9 @@ use crate::calls::{BackupRef, Method, segment};
 use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
-    Engine, EngineRollout, Event, IoReport, Mount, Node, NodeDetails, Orphan, Page, Pool, PoolDetails,
-    Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck, Target,
-    TargetSecrets, Tenant, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
+    Engine, EngineRollout, Event, IoReport, Mirror, Mount, Node, NodeDetails, Orphan, Page, Pool,
+    PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck,
+    Target, TargetSecrets, Tenant, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
 };
 
 impl Client {
@@ -328,6 +328,16 @@ impl Client {
     /// One snapshot schedule.
     pub async fn schedule(&self, name: &str) -> Result<Schedule, Error> {
         self.get(&format!("/api/v1/schedules/{}", segment(name))).await
+    }
+
+    /// All mirrors.
+    pub async fn mirrors(&self) -> Result<Vec<Mirror>, Error> {
+        self.list("/api/v1/mirrors", &Filter::default()).await
+    }
+
+    /// One mirror.
+    pub async fn mirror(&self, name: &str) -> Result<Mirror, Error> {
+        self.get(&format!("/api/v1/mirrors/{}", segment(name))).await
     }
 
     /// All block targets.

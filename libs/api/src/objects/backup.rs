@@ -34,6 +34,15 @@ impl BackupSpec {
     }
 }
 
+/// Request to restore a backup into an existing, detached volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RestoreInto {
+    /// Name of the volume whose content is replaced.
+    pub volume: String,
+}
+
 /// A complete backup, as its remote describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 // The schema `Backup` is the catalogue's backup file.
