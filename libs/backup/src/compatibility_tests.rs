@@ -1,9 +1,10 @@
-//! Repositories in format 1, which every later release must read. The fixtures are never regenerated.
+//! Repositories of release 0.2.0, which every later release must read. The fixtures are never regenerated.
 
 use std::fs;
 use std::path::Path;
 
 use crate::tests::harness::{Image, Snapshot, files, scratch, settings};
+use crate::tests::overwrite::Existing;
 use crate::{CHUNK_SIZE, Patience, Repository};
 
 /// The two snapshots in each fixture. They have two map pages, and a short incompressible last chunk.
@@ -21,7 +22,7 @@ fn snapshots() -> [Snapshot; 2] {
 }
 
 #[tokio::test]
-async fn format_1_is_restored_continued_and_deleted() {
+async fn format_1_is_restored_overwritten_continued_and_deleted() {
     for (name, passphrase) in [("plain", None), ("encrypted", Some("format 1"))] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("fixtures/format-1")
@@ -42,6 +43,16 @@ async fn format_1_is_restored_continued_and_deleted() {
             third.back_up(&repository).await.unwrap().read_bytes,
             2 * CHUNK_SIZE
         );
+        let (volume, mut base) = (Existing::holding(&first.image.clone().write(9, 0..9)), None);
+        for snapshot in [&first, &second, &third, &first] {
+            let record = repository.record(&snapshot.description().backup).await.unwrap();
+            volume
+                .overwrite(&repository, &record, base.as_ref())
+                .await
+                .unwrap();
+            volume.assert_holds(&snapshot.image);
+            base = Some(record);
+        }
         for snapshot in [first, second, third] {
             snapshot.verify(&repository).await.unwrap();
             snapshot.assert_restores(&repository).await;

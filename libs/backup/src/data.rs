@@ -1,5 +1,6 @@
 //! The local side of a transfer: the source of a backup and the sink of a restore.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -8,6 +9,8 @@ use std::os::unix::fs::FileExt as _;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use uuid::Uuid;
+
+use crate::format::{CHUNK_BYTES, CHUNK_SIZE};
 
 /// The data of a snapshot. The methods may block.
 pub trait Source: Send + Sync {
@@ -42,6 +45,18 @@ pub trait Target: Sink {
 
     /// Makes a range read as zeroes, and deallocates it.
     fn zero(&self, range: Range<u64>) -> io::Result<()>;
+}
+
+/// Returns the offsets of the chunks that `ranges` touch within `bounds`.
+pub(crate) fn chunks_in(ranges: &[Range<u64>], bounds: &Range<u64>) -> BTreeSet<u64> {
+    let mut offsets = BTreeSet::new();
+    for range in ranges {
+        let (start, end) = (range.start.max(bounds.start), range.end.min(bounds.end));
+        if start < end {
+            offsets.extend((start / CHUNK_SIZE * CHUNK_SIZE..end).step_by(CHUNK_BYTES));
+        }
+    }
+    offsets
 }
 
 /// A regular file as a source. Its holes are not read.

@@ -12,6 +12,7 @@ pub use crate::history::{History, HistoryQuery};
 use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
+pub use crate::restore::Overwrite;
 use crate::settings::Settings;
 use crate::volume::Volume;
 
@@ -36,23 +37,6 @@ pub enum Task {
     Delete(Deletion),
     /// Make an existing volume equal to a backup.
     Overwrite(Box<Overwrite>),
-}
-
-/// A restore into an existing volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Overwrite {
-    /// The backup.
-    pub record: Record,
-    /// ID of the volume that is overwritten.
-    pub target: Uuid,
-    /// Name of that volume.
-    pub target_name: String,
-    /// Size of that volume, which is at least that of the backup. The excess becomes zeroes.
-    pub size_bytes: u64,
-    /// A backup that the volume equals, except in the chunks in which that backup and `record` differ.
-    pub base: Option<Record>,
-    /// The epoch of the engine through which the job writes.
-    pub epoch: u64,
 }
 
 /// The backups that a job deletes.

@@ -7,13 +7,14 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::backup::{self, Tuning};
-use crate::data::{Sink, Source};
+use crate::data::{Sink, Source, Target};
 use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::format::header::{self, Header};
 use crate::format::keys::Keys;
 use crate::format::records;
 use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Description, Entry, Listing, Query, Record};
+use crate::restore::{Destination, InPlace, Overwrite};
 use crate::settings::{Secret, Settings};
 use crate::store::{self, Mode, Part, Patience, REPOSITORY_FILE, Store};
 use crate::volume::{CONCURRENT_READS, Volume, list_records, read_record};
@@ -286,13 +287,33 @@ impl Repository {
         progress: &Arc<Progress>,
     ) -> Result<()> {
         let volume = self.volume(record.description.volume_id, progress);
-        Box::pin(restore::read(volume, record, reader, Some(sink))).await
+        Box::pin(restore::read(volume, record, reader, Destination::New(sink))).await
+    }
+
+    /// Makes all of `target` equal to a backup, and downloads only the chunks that differ. The caller flushes
+    /// the target. `reader` is as for [`Self::restore`]. After a failure, the target holds a mix of both contents.
+    pub async fn overwrite(
+        &self,
+        task: &Overwrite,
+        reader: Uuid,
+        target: Arc<dyn Target>,
+        progress: &Arc<Progress>,
+    ) -> Result<()> {
+        let volume = self.volume(task.record.description.volume_id, progress);
+        let destination = Destination::Existing(Arc::new(InPlace::new(&volume, task, target).await?));
+        Box::pin(restore::read(volume, &task.record, reader, destination)).await
     }
 
     /// Downloads and checks all data of a backup. The next backup repairs the damage that this finds.
     pub async fn verify(&self, record: &Record, progress: &Arc<Progress>) -> Result<()> {
         let volume = self.volume(record.description.volume_id, progress);
-        Box::pin(restore::read(volume, record, Uuid::new_v4(), None)).await
+        Box::pin(restore::read(
+            volume,
+            record,
+            Uuid::new_v4(),
+            Destination::Nowhere,
+        ))
+        .await
     }
 
     /// Deletes backups of one volume, finished or not, and then the data that nothing else needs. Each backup

@@ -277,6 +277,18 @@ impl Volume {
             .await
     }
 
+    /// Like [`Self::read_page`]. A page that the manifest does not list is empty.
+    pub(crate) async fn page_of(&self, manifest: &Manifest, start: u64, check_all: bool) -> Result<PageRead> {
+        match manifest.pages.get(&start) {
+            Some(page) => self.read_page(start, *page, check_all).await,
+            None => Ok(PageRead {
+                page: Some(Page::default()),
+                damaged: Vec::new(),
+                is_repaired: false,
+            }),
+        }
+    }
+
     /// Reads the map page at `start` from the first intact copy, or from all copies if `check_all` is set.
     pub(crate) async fn read_page(&self, start: u64, page: PageRef, check_all: bool) -> Result<PageRead> {
         let (mut content, mut damaged) = (None, Vec::new());

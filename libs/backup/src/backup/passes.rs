@@ -8,10 +8,11 @@ use futures_util::future::try_join_all;
 use uuid::Uuid;
 
 use super::attempt::{Attempt, inconsistent};
+use crate::data::chunks_in;
 use crate::error::{Error, Result, blocking};
 use crate::format::names::{PackId, Role};
 use crate::format::page::Page;
-use crate::format::{CHUNK_BYTES, CHUNK_SIZE, PAGE_SPAN};
+use crate::format::{CHUNK_SIZE, PAGE_SPAN};
 
 /// The part of the volume whose changes and map pages are fetched together.
 const WINDOW: u64 = 1 << 30;
@@ -88,10 +89,7 @@ impl Attempt {
     }
 
     async fn load_page(&self, start: u64) -> Result<Page> {
-        let Some(reference) = self.manifest.pages.get(&start) else {
-            return Ok(Page::default());
-        };
-        let read = self.volume.read_page(start, *reference, false).await?;
+        let read = self.volume.page_of(&self.manifest, start, false).await?;
         self.volume
             .mark_damaged(&BTreeSet::from_iter(read.damaged))
             .await?;
@@ -109,14 +107,7 @@ impl Attempt {
             let changes = source.changes(base, range.clone());
             let changes =
                 changes.map_err(|error| Error::local(format!("cannot list the changed blocks: {error}")))?;
-            let mut offsets = BTreeSet::new();
-            for change in changes {
-                let (start, end) = (change.start.max(range.start), change.end.min(range.end));
-                if start < end {
-                    offsets.extend((start / CHUNK_SIZE * CHUNK_SIZE..end).step_by(CHUNK_BYTES));
-                }
-            }
-            Ok(offsets.into_iter().collect())
+            Ok(chunks_in(&changes, &range).into_iter().collect())
         })
         .await
     }

@@ -63,6 +63,11 @@ fn page_offset(reader: &mut Reader<'_>) -> Option<u64> {
 }
 
 impl Manifest {
+    /// Whether it describes all of a snapshot of `size` bytes.
+    pub(crate) fn is_complete(&self, size: u64) -> bool {
+        self.size == size && self.cursor == size
+    }
+
     pub(crate) fn data_bytes(&self) -> u64 {
         self.pages.values().map(|page| u64::from(page.data_bytes)).sum()
     }

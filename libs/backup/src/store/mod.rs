@@ -8,6 +8,7 @@ mod tls;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -145,7 +146,11 @@ impl Store {
     }
 
     pub(crate) async fn get(&self, key: &str, part: Part) -> Result<Option<Bytes>> {
-        self.request(self.backend.get(key, part)).await
+        let data = self.request(self.backend.get(key, part)).await?;
+        self.progress
+            .downloaded
+            .fetch_add(data.as_ref().map_or(0, Bytes::len) as u64, Relaxed);
+        Ok(data)
     }
 
     pub(crate) async fn exists(&self, key: &str) -> Result<bool> {

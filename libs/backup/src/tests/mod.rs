@@ -6,6 +6,7 @@ mod damage;
 pub(crate) mod harness;
 mod listings;
 mod model;
+pub(crate) mod overwrite;
 mod parsers;
 mod repository;
 mod s3;

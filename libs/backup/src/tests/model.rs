@@ -13,7 +13,7 @@ use crate::format::{CHUNK_SIZE, PAGE_SPAN};
 pub(super) struct Random(pub(super) blake3::OutputReader);
 
 impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
+    pub(super) fn below(&mut self, limit: u64) -> u64 {
         let mut bytes = [0; 8];
         self.0.fill(&mut bytes);
         u64::from_le_bytes(bytes) % limit
@@ -28,7 +28,7 @@ impl Random {
         [0, PAGE_SPAN - MIB, 1023 * MIB][self.index(3)] + self.below(32) * CHUNK_SIZE
     }
 
-    fn change(&mut self, mut image: Image) -> Image {
+    pub(super) fn change(&mut self, mut image: Image) -> Image {
         for _ in 0..self.below(5) {
             let start = self.offset();
             let range = start..start + (1 + self.below(24)) * CHUNK_SIZE;

@@ -1,0 +1,224 @@
+//! Restore and verification. Both check every chunk against its ID, and mark damaged packs for the next backup.
+
+mod in_place;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+pub(crate) use self::in_place::InPlace;
+pub use self::in_place::Overwrite;
+pub(crate) use self::worker::Destination;
+use self::worker::{Worker, coalesce};
+use crate::collect::collect;
+use crate::error::{Error, ErrorKind, Result, best_effort, joined};
+use crate::format::manifest::Manifest;
+use crate::format::names::{ManifestName, PackId, Role};
+use crate::format::{CHUNK_SIZE, records};
+use crate::record::{BackupName, Record};
+use crate::volume::Volume;
+
+const CONCURRENT_DOWNLOADS: usize = 6;
+const CONCURRENT_PAGES: usize = 16;
+const HOLD_REFRESH_INTERVAL: Duration = Duration::from_hours(1);
+
+pub(crate) fn not_found(backup: &BackupName) -> Error {
+    Error::new(
+        ErrorKind::NotFound,
+        format!("backup {backup} does not exist in the repository"),
+    )
+}
+
+/// Restores or verifies a backup.
+pub(crate) async fn read(
+    volume: Volume,
+    record: &Record,
+    reader: Uuid,
+    destination: Destination,
+) -> Result<()> {
+    let original = records::manifest_of(record)?;
+    let hold = ManifestName {
+        owner: reader,
+        role: Role::Hold,
+        ..original
+    };
+    let resumes = destination.sink().is_some();
+    let result = read_held(&volume, record, original, hold, destination).await;
+    let kind = result.as_ref().err().map(Error::kind);
+    if resumes && kind == Some(ErrorKind::Unavailable) {
+        return result;
+    }
+    best_effort("remove the hold", volume.delete_manifest(hold).await);
+    let backup = &record.description.backup;
+    if let Ok(current) = volume.record(backup).await
+        && current.is_none_or(|current| current.manifest != record.manifest)
+    {
+        best_effort("collect garbage", collect(&volume, &backup.volume).await);
+        if kind == Some(ErrorKind::Damaged) {
+            return Err(not_found(backup));
+        }
+    }
+    result
+}
+
+async fn read_held(
+    volume: &Volume,
+    record: &Record,
+    original: ManifestName,
+    hold: ManifestName,
+    destination: Destination,
+) -> Result<()> {
+    let backup = &record.description.backup;
+    let manifest = match volume.read_manifest(original).await? {
+        Some(manifest) => Some(manifest),
+        None => volume.read_manifest(hold).await?,
+    };
+    let size = record.description.size_bytes;
+    let manifest = manifest.filter(|manifest| manifest.is_complete(size));
+    let manifest = Arc::new(manifest.ok_or_else(|| {
+        Error::damaged(format!(
+            "the manifest of backup {backup} is missing or does not match its record"
+        ))
+        .with_remedy("delete this backup, and use another one")
+    })?);
+    let has_base = destination.in_place().is_some_and(|in_place| in_place.has_base());
+    let is_ahead_of_base = has_base && volume.has_manifest(hold).await?;
+    // If the backup was deleted before the hold existed, its packs may be gone. That is harmless: every chunk
+    // is checked, and the caller reports damage in a deleted backup as "not found".
+    write_hold(volume, hold, &manifest).await?;
+    volume.progress().start(manifest.data_bytes());
+    let mut transfer = Transfer {
+        worker: Arc::new(Worker {
+            repairs: volume.repairs().await?,
+            volume: volume.clone(),
+            destination,
+            size,
+            running: Arc::default(),
+        }),
+        downloads: JoinSet::new(),
+        damage: Damage::default(),
+        is_ahead_of_base,
+    };
+    let result = transfer.run(&manifest, hold).await;
+    transfer.downloads.shutdown().await;
+    // No write may reach the sink after the operation has returned.
+    drop(transfer.worker.running.write().await);
+    best_effort(
+        "mark the damaged packs",
+        volume.mark_damaged(&transfer.damage.packs).await,
+    );
+    result?;
+    transfer.damage.report(backup)
+}
+
+/// Writes or refreshes a hold. A read-only or full repository is read without one.
+async fn write_hold(volume: &Volume, hold: ManifestName, manifest: &Arc<Manifest>) -> Result<()> {
+    match volume.write_manifest(hold, Arc::clone(manifest)).await {
+        Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+        other => best_effort("write a hold", other),
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Damage {
+    /// Includes the packs whose damage is repaired.
+    packs: BTreeSet<PackId>,
+    chunks: u64,
+    page_copies: u64,
+    first_offset: Option<u64>,
+}
+
+impl Damage {
+    fn note_offset(&mut self, offset: u64) {
+        self.first_offset = Some(self.first_offset.map_or(offset, |first| first.min(offset)));
+    }
+
+    fn report(&self, backup: &BackupName) -> Result<()> {
+        let Some(offset) = self.first_offset else {
+            return Ok(());
+        };
+        let what = match (self.chunks, self.page_copies) {
+            (0, 1) => "1 copy of a map page is".to_owned(),
+            (0, copies) => format!("{copies} copies of map pages are"),
+            (1, _) => "1 chunk is".to_owned(),
+            (chunks, _) => format!("{chunks} chunks are"),
+        };
+        Err(Error::damaged(format!(
+            "backup {backup} is damaged: {what} missing or corrupt, the first at volume offset {offset}"
+        )))
+    }
+}
+
+struct Transfer {
+    worker: Arc<Worker>,
+    downloads: JoinSet<Result<Damage>>,
+    damage: Damage,
+    /// An earlier attempt may have written chunks that differ from the base. Without a look at them, a large
+    /// restore over an unreliable link would start over each time.
+    is_ahead_of_base: bool,
+}
+
+impl Transfer {
+    async fn run(&mut self, manifest: &Arc<Manifest>, hold: ManifestName) -> Result<()> {
+        let worker = Arc::clone(&self.worker);
+        let verifies = worker.destination.sink().is_none();
+        let mut refreshed = Instant::now();
+        for group in worker.pages(Arc::clone(manifest)).await?.chunks(CONCURRENT_PAGES) {
+            let reads: Vec<_> = group
+                .iter()
+                .map(|start| worker.read_page(manifest, *start))
+                .collect();
+            for (&start, (read, base)) in group.iter().zip(try_join_all(reads).await?) {
+                self.damage.packs.extend(&read.damaged);
+                if verifies && !read.is_repaired && !read.damaged.is_empty() {
+                    self.damage.page_copies += read.damaged.len() as u64;
+                    self.damage.note_offset(start);
+                }
+                let Some(page) = read.page else {
+                    let lost = manifest.pages.get(&start).map_or(0, |page| page.data_bytes);
+                    self.damage.chunks += u64::from(lost).div_ceil(CHUNK_SIZE);
+                    self.damage.note_offset(start);
+                    continue;
+                };
+                let work = worker.prepare(start, page, base).await?;
+                for (chunks, may_exist) in [(work.different, self.is_ahead_of_base), (work.unknown, true)] {
+                    for download in coalesce(Vec::from_iter(chunks.0), worker.destination.max_gap()) {
+                        self.wait(CONCURRENT_DOWNLOADS - 1).await?;
+                        if !verifies && self.damage.chunks > 0 {
+                            return self.wait(0).await;
+                        }
+                        self.downloads
+                            .spawn(Arc::clone(&worker).transfer(download, may_exist));
+                        if refreshed.elapsed() > HOLD_REFRESH_INTERVAL {
+                            write_hold(&worker.volume, hold, manifest).await?;
+                            refreshed = Instant::now();
+                        }
+                    }
+                }
+            }
+        }
+        self.wait(0).await
+    }
+
+    /// Waits until at most `limit` downloads are running.
+    async fn wait(&mut self, limit: usize) -> Result<()> {
+        while self.downloads.len() > limit
+            && let Some(result) = self.downloads.join_next().await
+        {
+            let found = joined(result)?;
+            self.damage.packs.extend(found.packs);
+            self.damage.chunks += found.chunks;
+            if let Some(offset) = found.first_offset {
+                self.damage.note_offset(offset);
+            }
+        }
+        Ok(())
+    }
+}
