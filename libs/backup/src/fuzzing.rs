@@ -52,6 +52,11 @@ pub fn settings(input: &[u8]) {
     if let Ok(Ok(normal)) = serde_json::from_slice(input).map(Settings::normalize) {
         assert!(normal.url.split('/').all(|segment| segment != ".."));
         assert!(normal.url.bytes().all(|byte| byte.is_ascii_graphic()));
+        assert!(
+            normal
+                .public_proxy()
+                .is_none_or(|proxy| proxy.starts_with("http://") && !proxy.contains('@'))
+        );
         assert_eq!(normal.clone().normalize().ok(), Some(normal));
     }
 }

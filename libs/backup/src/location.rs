@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
+use reqwest::Url;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -142,8 +143,7 @@ fn endpoint(given: &str) -> Result<String> {
     if given.contains("..") {
         return Err(invalid("it contains `..`"));
     }
-    let url =
-        reqwest::Url::parse(&format!("{scheme}{given}")).map_err(|error| invalid(&error.to_string()))?;
+    let url = Url::parse(&format!("{scheme}{given}")).map_err(|error| invalid(&error.to_string()))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(invalid("the scheme is neither https nor http"));
     }
@@ -155,6 +155,30 @@ fn endpoint(given: &str) -> Result<String> {
         return Err(invalid("it has a query, a fragment or an unsupported character"));
     }
     Ok(text.to_owned())
+}
+
+fn proxy(given: &str) -> Result<String> {
+    let invalid = |reason: &str| {
+        Error::invalid(format!("invalid proxy: {reason}")).with_remedy(
+            "use http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, and percent-encode the password",
+        )
+    };
+    let scheme = if given.contains("://") { "" } else { "http://" };
+    let url = Url::parse(&format!("{scheme}{given}")).map_err(|error| invalid(&error.to_string()))?;
+    if url.scheme() != "http" {
+        return Err(invalid("the scheme is not http"));
+    }
+    if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
+        return Err(invalid("it has a path, a query or a fragment"));
+    }
+    // The HTTP client would connect directly if it could not parse the host.
+    if !consists_of(url.host_str().unwrap_or_default(), ":.-_[]") {
+        return Err(invalid("the host has an unsupported character"));
+    }
+    if url.as_str().len() > MAX_URL {
+        return Err(invalid(&format!("it is longer than {MAX_URL} bytes")));
+    }
+    Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 fn key(what: &str, given: &Secret, limit: usize) -> Result<Secret> {
@@ -192,14 +216,17 @@ impl Settings {
     pub fn normalize(self) -> Result<Self> {
         let location = Location::parse(&self.url)?;
         let (given_endpoint, region) = (present(self.endpoint.as_ref()), present(self.region.as_ref()));
+        let given_proxy = present(self.proxy.as_ref());
         let has_s3_option = given_endpoint.is_some()
             || region.is_some()
+            || given_proxy.is_some()
+            || self.virtual_hosted
             || self.credentials.is_some()
             || self.ca_certificates.is_some();
         match location {
             Location::Directory(_) if has_s3_option => {
                 return Err(Error::invalid(
-                    "a file URL takes no endpoint, region, credentials or CA certificates",
+                    "a file URL takes no endpoint, region, credentials, CA certificates, proxy or virtual host",
                 )
                 .with_remedy("remove these options, or use an s3:// URL"));
             }
@@ -234,7 +261,7 @@ impl Settings {
             }),
             other => other,
         };
-        Ok(Self {
+        let normal = Self {
             url: location.to_string(),
             endpoint: given_endpoint.map(endpoint).transpose()?,
             region: region.map(str::to_owned),
@@ -242,8 +269,39 @@ impl Settings {
             ca_certificates: self.ca_certificates.as_deref().map(certificates).transpose()?,
             passphrase: self.passphrase,
             repository_id: self.repository_id,
-            proxy: self.proxy,
+            proxy: given_proxy.map(proxy).transpose()?,
             virtual_hosted: self.virtual_hosted,
-        })
+        };
+        if let Location::S3 { bucket, .. } = &location {
+            normal.service_url(bucket)?;
+        }
+        Ok(normal)
+    }
+
+    /// Returns the URL to which the requests for a bucket go. The endpoint and the region must be normalized.
+    pub(crate) fn service_url(&self, bucket: &str) -> Result<Url> {
+        let amazon = format!(
+            "https://s3.{}.amazonaws.com",
+            self.region.as_deref().unwrap_or("us-east-1")
+        );
+        let mut url = Url::parse(self.endpoint.as_ref().unwrap_or(&amazon))
+            .map_err(|error| Error::invalid(format!("invalid endpoint or region: {error}")))?;
+        if self.virtual_hosted {
+            // A host name has no case, so it would select another bucket.
+            let is_label = |label: &str| {
+                !label.is_empty() && !label.contains(|c: char| c == '_' || c.is_ascii_uppercase())
+            };
+            let host = url.domain().map(|domain| format!("{bucket}.{domain}"));
+            if !bucket.split('.').all(is_label) || host.is_none_or(|host| url.set_host(Some(&host)).is_err())
+            {
+                return Err(
+                    Error::invalid("the bucket and the endpoint do not form a virtual host name")
+                        .with_remedy(
+                            "use an endpoint with a DNS name, and a bucket without capitals and underscores",
+                        ),
+                );
+            }
+        }
+        Ok(url)
     }
 }

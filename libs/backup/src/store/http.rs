@@ -16,6 +16,9 @@ pub(super) struct Connector {
     pub(super) is_http: bool,
     /// `None` selects the system's roots.
     pub(super) tls: Option<rustls::ClientConfig>,
+    pub(super) proxy: Option<String>,
+    /// Only requests to this origin use the proxy, which must never see those for instance credentials.
+    pub(super) service: reqwest::Url,
 }
 
 impl HttpConnector for Connector {
@@ -36,6 +39,12 @@ impl HttpConnector for Connector {
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
             .no_proxy();
+        if let Some(proxy) = self.proxy.clone() {
+            let service = self.service.origin();
+            builder = builder.proxy(reqwest::Proxy::custom(move |url| {
+                (url.origin() == service).then(|| proxy.clone())
+            }));
+        }
         if let Some(tls) = &self.tls {
             builder = builder.tls_backend_preconfigured(tls.clone());
         } else if self.is_http {

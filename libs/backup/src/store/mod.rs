@@ -2,7 +2,7 @@
 
 mod directory;
 mod http;
-mod s3;
+pub(crate) mod s3;
 mod tls;
 
 use std::fmt::Debug;

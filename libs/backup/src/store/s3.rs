@@ -88,14 +88,16 @@ const CODES: &[(&str, ErrorKind, &str)] = &[
     ("RequestTimeout", ErrorKind::Unavailable, "the request timed out"),
 ];
 
-pub(super) struct S3 {
+pub(crate) struct S3 {
     client: AmazonS3,
     /// Builds `without_checksums`.
-    builder: AmazonS3Builder,
+    pub(crate) builder: AmazonS3Builder,
     /// The client for uploads, once the service has accepted one only without a checksum.
     without_checksums: OnceLock<AmazonS3>,
     /// The texts that no error may contain.
     secrets: Vec<String>,
+    /// Names the proxy in errors. Empty without one.
+    route: String,
     bucket: String,
     /// Empty, or ends with a slash.
     prefix: String,
@@ -131,7 +133,7 @@ fn is_absent(error: &object_store::Error) -> bool {
 }
 
 impl S3 {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: &Settings,
         bucket: String,
         prefix: &[String],
@@ -151,21 +153,21 @@ impl S3 {
             Patience::Interactive => (2, 3),
             Patience::Background => (10, 60),
         };
+        let service = settings.service_url(&bucket)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&bucket)
+            .with_endpoint(service.as_str().trim_end_matches('/'))
+            .with_virtual_hosted_style_request(settings.virtual_hosted)
             .with_allow_http(is_http)
             // TLS protects the payload already, so it is not signed.
             .with_unsigned_payload(!is_http)
             .with_disable_bulk_delete(true)
-            .with_http_connector(Connector { patience, is_http, tls })
+            .with_http_connector(Connector { patience, is_http, tls, proxy: settings.proxy.clone(), service })
             .with_retry(RetryConfig {
                 backoff: BackoffConfig::default(),
                 max_retries,
                 retry_timeout: Duration::from_secs(seconds),
             });
-        if let Some(endpoint) = &settings.endpoint {
-            builder = builder.with_endpoint(endpoint);
-        }
         if let Some(region) = &settings.region {
             builder = builder.with_region(region);
         }
@@ -205,6 +207,10 @@ impl S3 {
             builder,
             without_checksums: OnceLock::new(),
             secrets,
+            route: settings
+                .public_proxy()
+                .map(|proxy| format!(" through the proxy {proxy}"))
+                .unwrap_or_default(),
             bucket,
             prefix,
         })
@@ -245,8 +251,17 @@ impl S3 {
     }
 
     fn classify(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
-        let failed =
-            |kind, reason: &str| Error::new(kind, format!("cannot {action} {self:?}{key}: {reason}"));
+        let failed = |kind, reason: &str| {
+            Error::new(
+                kind,
+                format!("cannot {action} {self:?}{key}{}: {reason}", self.route),
+            )
+        };
+        // The second form is the answer to CONNECT.
+        if status(error) == Some(407) || root_cause(error).contains("proxy authorization required") {
+            return failed(ErrorKind::Denied, "the proxy denies access (HTTP 407)")
+                .with_remedy("check the user and the password in the URL of the proxy");
+        }
         if let Some((code, kind, reason)) = CODES.iter().find(|(code, ..)| has_code(error, code)) {
             return failed(*kind, &format!("{reason} ({code})"));
         }

@@ -82,6 +82,24 @@ fn invalid_settings_are_rejected_without_repeating_them() {
     let mut cases: Vec<Settings> = urls.iter().map(|url| settings(url, "")).collect();
     cases.extend(endpoints.map(|endpoint| settings("s3://bucket", endpoint)));
     cases.push(settings("file:///mnt", "host"));
+    for (url, proxy) in [
+        ("file:///mnt", "host"),
+        ("s3://bucket", "socks5://id:hunter2@host"),
+        ("s3://bucket", "id:1/hunter2@host"),
+        ("s3://bucket", "id:hunter2"),
+        ("s3://bucket", "ho{st"),
+    ] {
+        cases.push(Settings {
+            proxy: Some(proxy.to_owned()),
+            ..settings(url, "")
+        });
+    }
+    for (url, endpoint) in [("file:///mnt", ""), ("s3://Bucket", ""), ("s3://bucket", "[::1]")] {
+        cases.push(Settings {
+            virtual_hosted: true,
+            ..settings(url, endpoint)
+        });
+    }
     let changes: [fn(&mut Settings); 7] = [
         |settings| settings.credentials = None,
         |settings| settings.credentials = Some(key("")),
@@ -219,5 +237,15 @@ proptest! {
     ) {
         let endpoint = if url.starts_with("s3") { endpoint.as_str() } else { "" };
         fuzzing::settings(&serde_json::to_vec(&settings(&url, endpoint)).unwrap());
+    }
+
+    #[test]
+    fn proxy_is_normalized_and_its_password_is_never_shown(
+        proxy in "(http://|HTTP://)?[a-z]{0,2}:[ -~]{0,2}hunter2[ -~]{0,2}@[a-zA-Z.]{1,5}(:[0-9]{1,5})?/?",
+    ) {
+        let given = Settings { proxy: Some(proxy), ..settings("s3://bucket", "") };
+        fuzzing::settings(&serde_json::to_vec(&given).unwrap());
+        let shown = format!("{given:?} {:?}", given.clone().normalize());
+        prop_assert!(!shown.contains("hunter2"), "{}", shown);
     }
 }

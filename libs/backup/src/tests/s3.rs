@@ -2,12 +2,14 @@
 
 use std::sync::{Arc, mpsc};
 
+use object_store::ObjectStoreExt as _;
 use stor_test_support::minio::Minio;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::harness::{Image, MIB, Snapshot, VOLUME, files};
 use super::repository::check_listing;
+use crate::store::s3::S3;
 use crate::store::{Mode, Part, connect};
 use crate::{Credentials, ErrorKind, Patience, Repository, Secret, Settings};
 
@@ -229,4 +231,72 @@ async fn range_with_status_200_is_accepted_and_an_ignored_range_is_final() {
     );
     let error = backend.get("key", Part::Range(2..4)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+}
+
+#[tokio::test]
+async fn proxy_gets_its_password_and_the_virtual_host() {
+    for (scheme, virtual_hosted, expected) in [
+        (
+            "http",
+            false,
+            "GET http://localhost:PORT/bucket/stor-repository.json ",
+        ),
+        (
+            "http",
+            true,
+            "GET http://bucket.localhost:PORT/stor-repository.json ",
+        ),
+        ("https", true, "CONNECT bucket.localhost:PORT "),
+    ] {
+        let (mut settings, requests) = serve(vec![(407, String::new()); 3]).await;
+        let proxy = settings.endpoint.take().unwrap();
+        let (_, port) = proxy.rsplit_once(':').unwrap();
+        settings.endpoint = Some(format!("{scheme}://localhost:{port}"));
+        settings.proxy = Some(proxy.replace("://", "://id:hunter2%2F@"));
+        settings.virtual_hosted = virtual_hosted;
+        let error = Repository::open(&settings, Patience::Interactive)
+            .await
+            .unwrap_err();
+        let text = format!("{error:?}");
+        assert!(
+            error.kind() == ErrorKind::Denied && text.contains(&proxy) && !text.contains("hunter2"),
+            "{text}"
+        );
+        let head = requests.try_recv().unwrap();
+        assert!(head.starts_with(&expected.replace("PORT", port)), "{head}");
+        assert!(
+            head.contains("uthorization: Basic aWQ6aHVudGVyMi8=\r\n"),
+            "{head}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn instance_credentials_bypass_the_proxy() {
+    let key =
+        r#"{"AccessKeyId":"ROLEKEY","SecretAccessKey":"s","Token":"t","Expiration":"2100-01-01T00:00:00Z"}"#;
+    let (metadata, direct) = serve(["token", "role", key].map(|body| (200, body.to_owned())).into()).await;
+    let (mut settings, proxied) = serve(vec![(200, String::new())]).await;
+    settings.proxy = settings
+        .endpoint
+        .as_ref()
+        .map(|url| url.replace("://", "://id:hunter2@"));
+    settings.credentials = Some(Credentials::Instance);
+    let builder = S3::new(&settings, "bucket".to_owned(), &[], Patience::Interactive)
+        .unwrap()
+        .builder;
+    let client = builder
+        .with_metadata_endpoint(metadata.endpoint.unwrap())
+        .build()
+        .unwrap();
+    client.delete(&"key".into()).await.unwrap();
+    let head = proxied.try_recv().unwrap();
+    assert!(
+        head.starts_with("DELETE http://") && head.contains("ROLEKEY"),
+        "{head}"
+    );
+    assert_eq!(
+        direct.try_iter().filter(|head| !head.contains("proxy-")).count(),
+        3
+    );
 }
