@@ -21,6 +21,7 @@ pub mod process;
 pub mod raw_client;
 pub mod reflink;
 pub mod registers;
+pub mod relay;
 pub mod secrets;
 pub mod skip;
 pub mod vm;

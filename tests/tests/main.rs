@@ -15,6 +15,7 @@ mod kubernetes;
 mod layout;
 mod linstor;
 mod manual;
+mod mirrors;
 mod monitoring;
 mod nemesis;
 mod power;

@@ -178,7 +178,12 @@ impl Cluster {
 
     /// Copies the logs to a temporary directory for diagnosing a failed test.
     pub fn keep_logs(&self) {
-        let name = thread::current().name().unwrap_or("test").replace("::", "-");
+        self.keep_logs_with_suffix("");
+    }
+
+    /// Like [`Cluster::keep_logs`], for a test with several clusters.
+    pub fn keep_logs_with_suffix(&self, suffix: &str) {
+        let name = thread::current().name().unwrap_or("test").replace("::", "-") + suffix;
         let to = std::env::temp_dir().join("stor-tests-failed").join(name);
         _ = fs::remove_dir_all(&to);
         _ = fs::create_dir_all(&to);

@@ -66,6 +66,31 @@ impl Postgres {
         Ok(())
     }
 
+    /// Creates the tables of pgbench, and starts a load that lasts until the server stops.
+    pub fn start_pgbench(&self) -> anyhow::Result<Child> {
+        let server = ["-h", &self.socket_dir(), "-U", USER];
+        Self::run("pgbench", &[&server[..], &["--initialize"]].concat())?;
+        let mut load = Self::program("pgbench")?;
+        load.args(server)
+            .args(["--client=2", "--rate=100", "--time=3600"]);
+        let load = load.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        wait::until(wait::LONG, "pgbench has committed", || {
+            Ok(query(self, "select count(*) > 0 from pgbench_history;")?.trim() == "t")
+        })?;
+        Ok(load)
+    }
+
+    /// Checks that pgbench has made transactions, and that each is in all of its tables or in none.
+    pub fn check_pgbench(&self) -> anyhow::Result<()> {
+        let sums = query(
+            self,
+            "select sum(delta) from pgbench_history union select sum(abalance) from pgbench_accounts union \
+             select sum(tbalance) from pgbench_tellers union select sum(bbalance) from pgbench_branches;",
+        )?;
+        ensure!(sums.lines().count() == 1, "the balances differ: {sums:?}");
+        Ok(())
+    }
+
     fn socket_dir(&self) -> String {
         self.sockets.path().display().to_string()
     }

@@ -21,6 +21,15 @@ pub struct Committed {
 }
 
 impl Committed {
+    /// The progress in a copy of the database that was made between this state and `later`.
+    #[must_use]
+    pub fn up_to(self, later: Self) -> Self {
+        Self {
+            acked: self.acked,
+            sent: later.sent,
+        }
+    }
+
     /// Checks the number of rows found in the database, and records it as the committed count.
     pub(super) fn confirm(&mut self, found: u64) -> anyhow::Result<()> {
         ensure!(

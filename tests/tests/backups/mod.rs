@@ -157,7 +157,7 @@ pub(crate) fn digest(path: &Path) -> anyhow::Result<blake3::Hash> {
 }
 
 /// Checks that every replica of a detached volume has the digest `expected`.
-fn check_replicas(cluster: &Cluster, name: &str, expected: blake3::Hash) -> anyhow::Result<()> {
+pub(crate) fn check_replicas(cluster: &Cluster, name: &str, expected: blake3::Hash) -> anyhow::Result<()> {
     let volume = Volume::of(cluster, name);
     let replicas = volume.wait_in_sync()?.replicas;
     ensure!(!replicas.is_empty());
@@ -169,7 +169,7 @@ fn check_replicas(cluster: &Cluster, name: &str, expected: blake3::Hash) -> anyh
 }
 
 /// Waits until a job satisfies `condition`. A job that fails is an error.
-fn wait_for_job(
+pub(crate) fn wait_for_job(
     cluster: &Cluster,
     id: &str,
     condition: impl Fn(&BackupJob) -> bool,

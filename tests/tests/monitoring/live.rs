@@ -10,6 +10,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::{http, wait};
 
 use super::{parsed, storctl, texts};
+use crate::mirrors::{PRIMARY_METRICS, STANDBY_METRICS};
 
 /// The names of release 0.1.0 that promtool's lint rejects. Never add to this list.
 const LINT_EXEMPT: [&str; 6] = [
@@ -116,7 +117,12 @@ fn metric_names(text: &str) -> impl Iterator<Item = &str> {
 
 fn queries_name_existing_metrics(pages: &str) -> anyhow::Result<()> {
     let samples = pages.lines().filter(|line| !line.starts_with('#'));
-    let existing: BTreeSet<&str> = samples.flat_map(metric_names).chain(THIN_POOLS_ONLY).collect();
+    let existing: BTreeSet<&str> = samples
+        .flat_map(metric_names)
+        .chain(THIN_POOLS_ONLY)
+        .chain(PRIMARY_METRICS)
+        .chain(STANDBY_METRICS)
+        .collect();
     for file in ["alerts.yml", "dashboard.json"] {
         let content = parsed(file)?;
         let queries = texts(&content, "expr")

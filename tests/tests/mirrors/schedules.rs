@@ -1,0 +1,43 @@
+//! Edited schedules, and the protection that a volume shows.
+
+use anyhow::ensure;
+use stor_tests::volume::Volume;
+use stor_tests::wait;
+
+use super::site::{SCHEDULE, with_one};
+use crate::backups::{MIB, fill};
+
+#[test]
+fn edited_schedule_prunes_its_earlier_backups_and_verifies() -> anyhow::Result<()> {
+    const UNPROTECTED: &str = "volume list --no-backup-within 24h";
+    with_one(|site| {
+        fill(Volume::create(site, "db1", 8 * MIB, &["s1", "s2"])?, 4, 1)?;
+        site.ok("volume create other 8Mi")?;
+        site.ok(&format!("{SCHEDULE} --keep 3 --volume db1"))?;
+        ensure!(site.details("db1")?.schedules == ["dr"]);
+        site.wait_list(UNPROTECTED, &["db1", "other"])?;
+        let (first, second) = (site.run_schedule("db1")?, site.run_schedule("db1")?);
+        site.wait_list("backup list", &[&first, &second])?;
+        site.wait_list(UNPROTECTED, &["other"])?;
+
+        site.ok(
+            "schedule set dr --cron '30 2 29 2 *' --time-zone Europe/Vienna --keep 2 --verify-every 1 --yes",
+        )?;
+        let third = site.run_schedule("db1")?;
+        site.wait_list("backup list", &[&second, &third])?;
+        wait::until(wait::LONG, "the new backup is verified", || {
+            let jobs: serde_json::Value = serde_json::from_str(&site.ok("backup jobs -o json")?)?;
+            let mut jobs = jobs["items"].as_array().into_iter().flatten();
+            let name = third.trim_start_matches("db1@");
+            Ok(jobs.any(|job| job["kind"] == "verify" && job["state"] == "done" && job["name"] == name))
+        })?;
+
+        site.ok("schedule set dr --verify-every 0 --full-every 1")?;
+        site.ok("schedule pause dr")?;
+        site.relay.take_bytes();
+        let fourth = site.run_schedule("db1")?;
+        ensure!(site.relay.take_bytes() > 4 * MIB, "the backup was not a full one");
+        site.wait_list("backup list", &[&third, &fourth])?;
+        site.wait_list("snapshot list", &[&fourth])
+    })
+}
