@@ -7,7 +7,7 @@ use stor_proto::csi::plugin_capability::{Service, Type, VolumeExpansion, service
 use tonic::{Request, Response, Status};
 
 /// Default driver name.
-pub(crate) const DRIVER: &str = "csi.stor.dev";
+pub(crate) const DRIVER: &str = stor_api::kubernetes::DRIVER;
 
 /// Maximum length of a driver name.
 const MAX_DRIVER_NAME_LEN: usize = 63;

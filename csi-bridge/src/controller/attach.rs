@@ -63,7 +63,11 @@ impl Controller {
         let id = required(&request.volume_id, "volume_id")?;
         let node = required(&request.node_id, "node_id")?;
         let access = Access::of(request.volume_capability.as_ref())?;
-        let volume = self.volume(id).await?;
+        let volume = self.volume_details(id).await?;
+        // For a ReadWriteMany claim, only the NFS server's pod would get the API's rejection.
+        if let Some((reason, remedy)) = volume.attach_obstacle() {
+            return Err(Status::failed_precondition(format!("{reason}; {remedy}")));
+        }
         self.client().node(node).await.map_err(|error| status(&error))?;
         let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
         if let Some(mount) = access
@@ -71,7 +75,9 @@ impl Controller {
             .with_context(&request.volume_context)
             .exported_mount()
         {
-            return self.admit(request, mount, until).await;
+            let context = self.admit(request, mount, until).await?;
+            self.record_usage(&volume, request).await;
+            return Ok(context);
         }
         if self.export(id).await?.is_some() {
             return Err(Status::failed_precondition(format!(
@@ -119,6 +125,7 @@ impl Controller {
                 // does a failed one: if leftovers on the node block the device, they are removed only when
                 // the kubelet requests the volume, and only that request carries the key of an encrypted volume.
                 AttachmentState::Attached | AttachmentState::Suspended | AttachmentState::Failed => {
+                    self.record_usage(&volume, request).await;
                     return Ok(HashMap::new());
                 }
                 AttachmentState::Attaching | AttachmentState::Detaching | AttachmentState::Unknown => {}

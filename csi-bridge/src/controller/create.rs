@@ -23,7 +23,7 @@ use super::backup_id::BackupId;
 use super::parameters::{Attributes, DEFAULT_REPLICAS, Parameters};
 use super::volume_size::{at_least, bytes, fit_file_system};
 use super::volumes::reason;
-use super::{Controller, names};
+use super::{Controller, names, usage};
 use crate::fields::{MKFS_OPTIONS, MOUNT_OPTIONS, ZONE, signed};
 use crate::status_codes::status;
 use crate::wait::Poller;
@@ -81,6 +81,10 @@ impl Controller {
                 "volume {name} already exists with a size of {actual_bytes} bytes, which does not match the request"
             )));
         }
+        let usage = usage::properties(&request.volume_capabilities, parameters.mount_options.as_ref());
+        parameters
+            .properties
+            .extend(usage.into_iter().filter(|(_, value)| !value.is_empty()));
         let finished = self.finish(&volume, &parameters, attributes.limits).await;
         finished.map_err(|cause| retryable_after_create(&name, cause))?;
         let context = [

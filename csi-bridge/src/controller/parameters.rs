@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
 use stor_api::objects::{
     Checksums, ClassSpec, LOCALITY_PROPERTY, Limits, Locality, Pool, SCHEDULE_PROPERTY, Volume,
 };
@@ -20,12 +21,8 @@ const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 const STORED_PARAMETERS: [(&str, &str); 3] = [
     ("pvc/namespace", NAMESPACE),
     ("pvc/name", CLAIM),
-    ("pv/name", "kubernetes/volume"),
+    ("pv/name", VOLUME),
 ];
-/// Volume property that holds the namespace of the PersistentVolumeClaim.
-pub(super) const NAMESPACE: &str = "kubernetes/namespace";
-/// Volume property that holds the name of the PersistentVolumeClaim.
-pub(super) const CLAIM: &str = "kubernetes/claim";
 
 /// The parsed parameters of a StorageClass.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

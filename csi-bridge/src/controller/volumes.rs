@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stor_api::client::{Error, Filter};
-use stor_api::objects::{Volume, VolumeChange, VolumeState};
+use stor_api::objects::{Volume, VolumeChange, VolumeDetails, VolumeState};
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::Status;
@@ -20,11 +20,20 @@ use crate::wait::Poller;
 impl Controller {
     /// Fetches a volume. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
     pub(super) async fn volume(&self, id: &str) -> Result<Volume, Status> {
+        Ok(self.volume_details(id).await?.volume)
+    }
+
+    /// Like [`Self::volume`], with all fields.
+    pub(super) async fn volume_details(&self, id: &str) -> Result<VolumeDetails, Status> {
         let absent = || Status::not_found(format!("volume {id} not found"));
         if !names::is_volume(id) {
             return Err(absent());
         }
-        let volume = self.client().volume(id).await.map_err(|error| status(&error))?;
+        let volume = self
+            .client()
+            .volume_details(id)
+            .await
+            .map_err(|error| status(&error))?;
         if volume.state == VolumeState::Deleting {
             return Err(absent());
         }

@@ -8,6 +8,7 @@ pub mod backup;
 pub mod calls;
 #[cfg(feature = "client")]
 pub mod client;
+pub mod kubernetes;
 pub mod maintenance;
 pub use stor_name as name;
 pub mod objects;

@@ -47,6 +47,10 @@ fn blocks_io(other: &Attachment) -> bool {
 /// Gives a node the device. Returns notes for the client.
 pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Node) -> Result<Vec<Entry>> {
     let mut volume = definition.require_volume()?.clone();
+    // This comes first, so that the request neither waits for the volume nor changes its properties.
+    if let Some((reason, remedy)) = volume.attach_obstacle() {
+        return Err(Error::new(Code::Failed, reason).remedy(remedy));
+    }
     if volume.state == VolumeState::Creating {
         volume = wait_until_created(client, definition).await?;
     }

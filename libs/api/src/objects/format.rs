@@ -183,6 +183,24 @@ impl VolumeDetails {
             restore_incomplete: false,
         }
     }
+
+    /// The reason and the remedy if a mirror or a restore in place keeps the volume from being attached.
+    pub fn attach_obstacle(&self) -> Option<(String, String)> {
+        let name = &self.name;
+        if self.standby {
+            return Some((
+                format!("volume {name} is the standby of a mirror"),
+                format!("run `storctl mirror promote {name}`, or use a clone"),
+            ));
+        }
+        self.restore_incomplete.then(|| {
+            (
+                format!("the restore into volume {name} is incomplete"),
+                "wait for the restore, repeat it, or roll back to the snapshot before-restore-TIME"
+                    .to_owned(),
+            )
+        })
+    }
 }
 
 impl Deref for VolumeDetails {
