@@ -1,9 +1,25 @@
 //! The newest backups of a volume from all clusters, for which a mirror polls.
+//!
+//! Clusters may know the volume by different names. The index gives these names, but two writers can lose an update
+//! of it. So a manifest that no record accounts for is read too, because it names its record.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::record::Record;
+use crate::error::{Result, unless_damaged};
+use crate::format::names::{ManifestName, Role};
+use crate::format::records;
+use crate::index;
+use crate::record::{BackupName, Record};
+use crate::volume::{CONCURRENT_READS, Volume};
+
+const MAX_BRANCHES: usize = 8;
+const MAX_RECORDS_PER_BRANCH: usize = 8;
 
 /// Selects the volume of a [`History`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -23,4 +39,109 @@ pub struct History {
     pub fingerprint: String,
     /// The newest readable records of the newest branches, newest first. `None` if the fingerprint is the known one.
     pub records: Option<Vec<Record>>,
+}
+
+/// What is known about a volume's backups without reading a record.
+struct Survey {
+    manifests: Vec<ManifestName>,
+    /// The records under the volume's known names, with their modification times if they were listed.
+    records: BTreeMap<BackupName, Option<SystemTime>>,
+    indexed: Vec<BackupName>,
+}
+
+impl Survey {
+    async fn take(volume: &Volume, name: &str) -> Result<Self> {
+        let store = &volume.store;
+        let manifests = volume.manifests().await?.into_iter().map(|(name, _)| name);
+        let manifests = manifests.filter(|name| name.role == Role::Complete).collect();
+        let indexed = index::entries(store, volume.id, records::DIRECTORY, records::parse_key).await?;
+        let names: BTreeSet<&str> = indexed
+            .iter()
+            .map(|backup| backup.volume.as_str())
+            .chain([name])
+            .collect();
+        let mut records = BTreeMap::new();
+        for name in names {
+            let directory = format!("{}/{name}", records::DIRECTORY);
+            let listing = store.list_all(&directory, |object| {
+                Some((
+                    records::parse_key(&format!("{name}/{}", object.name))?,
+                    Some(object.modified),
+                ))
+            });
+            records.extend(listing.await?);
+        }
+        for backup in &indexed {
+            if !records.contains_key(backup) && store.exists(&records::key(backup)).await? {
+                records.insert(backup.clone(), None);
+            }
+        }
+        Ok(Self {
+            manifests,
+            records,
+            indexed,
+        })
+    }
+
+    fn fingerprint(&self) -> String {
+        let text = format!("{:?}{:?}{:?}", self.manifests, self.records, self.indexed);
+        blake3::hash(text.as_bytes()).to_string()
+    }
+
+    /// Returns the readable records, and whether another survey would notice any change of them.
+    async fn read(self, volume: &Volume) -> Result<(Vec<Record>, bool)> {
+        let names: Vec<BackupName> = self.records.keys().cloned().collect();
+        let reads =
+            stream::iter(names).map(|backup| async move { unless_damaged(volume.record(&backup).await) });
+        let read: Vec<_> = reads.buffered(CONCURRENT_READS).try_collect().await?;
+        // A listed record that seems absent may only be out of reach.
+        let mut is_covered = !read.contains(&Some(None));
+        let mut found: Vec<Record> = read.into_iter().flatten().flatten().collect();
+        let named: BTreeSet<String> = found.iter().map(|record| record.manifest.clone()).collect();
+        let mut seen: BTreeSet<BackupName> = self.records.into_keys().chain(self.indexed).collect();
+        for name in self.manifests {
+            if !named.contains(&name.to_string())
+                && let Some(manifest) = unless_damaged(volume.read_manifest(name).await)?.flatten()
+                && seen.insert(manifest.backup.clone())
+            {
+                is_covered = false;
+                found.extend(unless_damaged(volume.record(&manifest.backup).await)?.flatten());
+            }
+        }
+        found.retain(|record| record.description.volume_id == volume.id);
+        Ok((found, is_covered))
+    }
+}
+
+/// Returns the readable records of a volume under any name. `name` is one of them.
+pub(crate) async fn all_records(volume: &Volume, name: &str) -> Result<Vec<Record>> {
+    Ok(Survey::take(volume, name).await?.read(volume).await?.0)
+}
+
+pub(crate) async fn poll(volume: &Volume, query: &HistoryQuery) -> Result<History> {
+    records::check_volume(&query.volume)?;
+    let survey = Survey::take(volume, &query.volume).await?;
+    let mut fingerprint = survey.fingerprint();
+    if fingerprint == query.known {
+        return Ok(History {
+            fingerprint,
+            records: None,
+        });
+    }
+    let (mut all, is_covered) = survey.read(volume).await?;
+    if !is_covered {
+        // No survey has this fingerprint, so the next poll reads the records again.
+        let manifests: String = all.iter().map(|record| record.manifest.as_str()).collect();
+        fingerprint = blake3::hash(manifests.as_bytes()).to_string();
+    }
+    all.retain(|record| !record.description.lineage.is_aside);
+    all.sort_by_key(|record| Reverse((record.description.branch(), record.description.position())));
+    let newest = all
+        .chunk_by(|left, right| left.description.branch() == right.description.branch())
+        .take(MAX_BRANCHES)
+        .flat_map(|branch| branch.iter().take(MAX_RECORDS_PER_BRANCH));
+    Ok(History {
+        records: (fingerprint != query.known).then(|| newest.cloned().collect()),
+        fingerprint,
+    })
 }

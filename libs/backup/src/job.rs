@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::error::{Error, ErrorKind};
+use crate::format::records::CATALOGUE;
+use crate::history::all_records;
 pub use crate::history::{History, HistoryQuery};
+use crate::lineage;
 use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
@@ -80,18 +83,37 @@ impl Deletion {
         repository.delete(self.volume_id, &self.backups, progress).await
     }
 
-    /// Fails unless `run` or a later run has a usable backup. Much can happen while a prune is queued.
+    /// Fails unless `run` or a later run has a usable backup that has no rival and replaces all expired ones.
+    /// Much can happen while a prune is queued.
     async fn require_successor(&self, volume: &Volume, expired: &BackupName, run: &Run) -> Result<(), Error> {
-        let series = series(volume, expired, run).await?;
+        let all = all_records(volume, &expired.volume).await?;
         let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
-        for (planned, record) in series {
-            let stays = self
-                .backups
-                .iter()
-                .all(|(backup, _)| *backup != record.description.backup);
-            if stays && planned >= run.planned && volume.is_usable(&record, &packs, &damaged).await? {
-                return Ok(());
+        let (going, staying): (Vec<&Record>, Vec<&Record>) = all.iter().partition(|record| {
+            self.backups
+                .contains(&(record.description.backup.clone(), record.description.snapshot_id))
+        });
+        let mut rival = None;
+        for record in staying {
+            let new = &record.description;
+            let is_successor = new
+                .run
+                .as_ref()
+                .is_some_and(|own| own.schedule_id == run.schedule_id && own.planned >= run.planned)
+                && going
+                    .iter()
+                    .all(|old| lineage::retention_time(new, &old.description).is_some());
+            if is_successor && volume.is_usable(record, &packs, &damaged).await? {
+                rival = rival_of(new, &all);
+                if rival.is_none() {
+                    return Ok(());
+                }
             }
+        }
+        if let Some(rival) = rival {
+            return Err(
+                Error::invalid(format!("backup {expired} was not pruned, because {rival}"))
+                    .with_remedy("run `storctl mirror rejoin` in the cluster that should not be the primary"),
+            );
         }
         Err(Error::damaged(format!(
             "the backup that replaces {expired} is missing or damaged"
@@ -100,21 +122,9 @@ impl Deletion {
     }
 }
 
-/// Returns the backups that the schedule of `run` has made of the volume of `member`, each with its planned time.
-async fn series(volume: &Volume, member: &BackupName, run: &Run) -> Result<Vec<(i64, Record)>, Error> {
-    let owned = volume
-        .records(&member.volume)
-        .await?
-        .into_iter()
-        .filter_map(|(backup, record)| {
-            let record = record.ok()??;
-            let own = record.description.run.as_ref()?;
-            let is_owned = own.schedule_id == run.schedule_id
-                && backup.volume == member.volume
-                && backup.tenant == member.tenant;
-            is_owned.then_some((own.planned, record))
-        });
-    Ok(owned.collect())
+/// The catalogue has no primary.
+fn rival_of(own: &Description, all: &[Record]) -> Option<String> {
+    lineage::rival(own, all).filter(|_| own.backup.volume != CATALOGUE)
 }
 
 impl Task {
@@ -251,6 +261,9 @@ pub struct Summary {
     /// After a backup: the evidence that another cluster also acts as the volume's primary. `owned` is then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rival: Option<String>,
+    /// After a scheduled backup: its record, with which the leader can queue a verification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<Record>,
 }
 
 impl Summary {
@@ -273,19 +286,26 @@ impl Summary {
         let new = &record.description;
         // The figures in the record may be those of an earlier job.
         let mut summary = Self::so_far(progress);
-        let Some(run) = &new.run else {
-            return Ok(summary);
-        };
         let volume = repository.volume(new.volume_id, progress);
-        let series = series(&volume, &new.backup, run).await?;
+        let all = all_records(&volume, &new.backup.volume).await?;
+        summary.record = new.run.as_ref().map(|_| record.clone());
+        summary.rival = rival_of(new, &all);
+        if new.run.is_none() || summary.rival.is_some() {
+            return Ok(summary);
+        }
+        let series: Vec<_> = all
+            .into_iter()
+            .filter_map(|other| Some((lineage::retention_time(new, &other.description)?, other)))
+            .take(MAX_OWNED)
+            .collect();
         let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
-        for (planned, record) in series.into_iter().take(MAX_OWNED) {
+        for (planned, record) in series {
             summary.owned.push(OwnedBackup {
                 is_damaged: !volume.is_usable(&record, &packs, &damaged).await?,
                 name: record.description.backup.name,
                 snapshot_id: record.description.snapshot_id,
                 planned,
-                volume: None,
+                volume: Some(record.description.backup.volume).filter(|name| *name != new.backup.volume),
             });
         }
         Ok(summary)

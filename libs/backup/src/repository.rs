@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::format::header::{self, Header};
 use crate::format::keys::Keys;
 use crate::format::records;
+use crate::history::{self, History, HistoryQuery};
 use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Description, Entry, Listing, Query, Record};
 use crate::restore::{Destination, InPlace, Overwrite};
@@ -255,6 +256,15 @@ impl Repository {
             other => other.map_err(|error| error.to_string()).transpose(),
         };
         Ok(record.map(|record| Entry { backup, record }))
+    }
+
+    /// Returns the newest backups of a volume. It reads no record if nothing has changed.
+    pub async fn history(&self, query: &HistoryQuery) -> Result<History> {
+        let volume = self.volume(query.volume_id, &Arc::default());
+        self.store
+            .patience
+            .limit(Box::pin(history::poll(&volume, query)))
+            .await
     }
 
     /// Returns the record of a backup.

@@ -15,7 +15,7 @@ use crate::data::Source;
 use crate::error::{Error, Result, blocking, joined};
 use crate::format::blob::{Address, Encoder};
 use crate::format::manifest::{Manifest, PageRef};
-use crate::format::names::{ManifestName, PackId, Role};
+use crate::format::names::{ManifestName, PackId, Role, attempt_id};
 use crate::format::page::{Chunk, Page};
 use crate::format::{BlobId, CHUNK_SIZE, chunk_length};
 use crate::volume::Volume;
@@ -50,8 +50,14 @@ pub(super) fn inconsistent() -> Error {
 }
 
 impl Attempt {
-    pub(super) fn new(volume: &Volume, source: &Arc<dyn Source>, tuning: Tuning, manifest: Manifest) -> Self {
-        let owner = Uuid::now_v7();
+    pub(super) fn new(
+        volume: &Volume,
+        source: &Arc<dyn Source>,
+        tuning: Tuning,
+        cluster: Uuid,
+        manifest: Manifest,
+    ) -> Self {
+        let owner = attempt_id(Uuid::now_v7(), cluster);
         Self {
             volume: volume.clone(),
             source: Arc::clone(source),

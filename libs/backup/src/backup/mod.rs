@@ -1,5 +1,6 @@
 //! The steps of a backup: choose a parent, update a copy of its manifest, and write the record.
 
+mod alias;
 mod attempt;
 mod packer;
 mod passes;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use self::alias::{Aliased, local_id};
 use self::attempt::Attempt;
 use crate::collect::{collect, delete_manifests};
 use crate::data::Source;
@@ -49,6 +51,10 @@ pub(crate) async fn run(
     tuning: Tuning,
 ) -> Result<Record> {
     records::check_description(description)?;
+    let source: Arc<dyn Source> = Arc::new(Aliased {
+        source,
+        description: description.clone(),
+    });
     volume.progress().start(description.size_bytes);
     let (mut has_garbage, mut written) = (false, None);
     if volume.record(&description.backup).await?.is_none() {
@@ -59,7 +65,13 @@ pub(crate) async fn run(
         {
             tracing::warn!(%error, backup = %description.backup, "continuing the backup without its parent");
             volume.delete_manifest(attempt.name).await?;
-            attempt = Attempt::new(&volume, &source, tuning, empty_manifest(description));
+            attempt = Attempt::new(
+                &volume,
+                &source,
+                tuning,
+                description.cluster_id,
+                empty_manifest(description),
+            );
             attempt.begin(None).await?;
             result = attempt.run().await;
             has_garbage = true;
@@ -112,38 +124,52 @@ async fn start(
         names.retain(|name| {
             !rejected.contains(name) && (!description.full || name.snapshot == description.snapshot_id)
         });
-        let (snapshot, shared) = (description.snapshot_id, Arc::clone(source));
-        let Some(name) = blocking(move || Ok(choose_parent(names, snapshot, &*shared))).await? else {
+        let (own, shared) = (description.clone(), Arc::clone(source));
+        let Some(name) = blocking(move || Ok(choose_parent(names, &own, &*shared))).await? else {
             break;
         };
         let parent = unless_damaged(volume.read_manifest(name).await)?.flatten();
         // A full backup resumes only an attempt that had no base either.
         if let Some(parent) = parent.filter(|parent| !description.full || parent.base.is_nil()) {
-            let (description, shared) = (description.clone(), Arc::clone(source));
-            let manifest = blocking(move || Ok(inherit(parent, name.role, &description, &*shared))).await?;
-            let mut attempt = Attempt::new(volume, source, tuning, manifest);
+            let (own, shared) = (description.clone(), Arc::clone(source));
+            let manifest = blocking(move || Ok(inherit(parent, name.role, &own, &*shared))).await?;
+            let mut attempt = Attempt::new(volume, source, tuning, description.cluster_id, manifest);
             if attempt.begin(Some(name)).await? {
                 return Ok(attempt);
             }
         }
         rejected.push(name);
     }
-    let mut attempt = Attempt::new(volume, source, tuning, empty_manifest(description));
+    let mut attempt = Attempt::new(
+        volume,
+        source,
+        tuning,
+        description.cluster_id,
+        empty_manifest(description),
+    );
     attempt.begin(None).await?;
     Ok(attempt)
 }
 
 fn choose_parent(
     mut names: Vec<ManifestName>,
-    snapshot: uuid::Uuid,
+    description: &Description,
     source: &dyn Source,
 ) -> Option<ManifestName> {
-    names.sort_unstable_by_key(|name| Reverse(*name));
+    let snapshot = description.snapshot_id;
+    // Snapshot IDs come from a clock, so only those of this cluster tell which backup is the closest.
+    names.sort_unstable_by_key(|name| Reverse((local_id(description, name.snapshot), *name)));
+    let is_local = |name: &&ManifestName| {
+        name.is_from(description.cluster_id) || local_id(description, name.snapshot) != name.snapshot
+    };
     let resumed = names
         .iter()
         .find(|name| name.snapshot == snapshot && name.role != Role::Hold);
     let mut complete = names.iter().filter(|name| name.role == Role::Complete);
-    let newest = complete.clone().next();
+    let newest = complete
+        .clone()
+        .find(is_local)
+        .or_else(|| complete.clone().next());
     resumed
         .or_else(|| complete.find(|name| source.has_base(name.snapshot)))
         .or(newest)
@@ -195,6 +221,7 @@ async fn write_record(volume: &Volume, description: &Description, attempt: &Atte
     let record = Record {
         description: Description {
             full: false,
+            alias: None,
             ..description.clone()
         },
         manifest: attempt.name.to_string(),
@@ -247,10 +274,11 @@ async fn conclude(
     }
     let tidy = async {
         let backups = [(backup.clone(), description.snapshot_id)];
-        // The backups of a volume run one at a time, so these checkpoints are from failed ones.
+        // A cluster runs the backups of a volume one at a time, so these checkpoints are from failed ones.
         for (other, _) in &listed {
             if written == Some(name)
                 && matches!(other.role, Role::Checkpoint(_))
+                && other.is_from(description.cluster_id)
                 && other.snapshot < name.snapshot
             {
                 volume.delete_manifest(*other).await?;

@@ -47,7 +47,18 @@ pub(crate) struct ManifestName {
     pub(crate) role: Role,
 }
 
+/// Replaces the last 32 bits of a unique ID with those of a cluster's ID. They are random in both.
+pub(crate) fn attempt_id(unique: Uuid, cluster: Uuid) -> Uuid {
+    let mask = u128::from(u32::MAX);
+    Uuid::from_u128((unique.as_u128() & !mask) | (cluster.as_u128() & mask))
+}
+
 impl ManifestName {
+    /// Whether an attempt of this cluster wrote the manifest. Those of release 0.2.0 belong to no cluster.
+    pub(crate) fn is_from(&self, cluster: Uuid) -> bool {
+        attempt_id(self.owner, cluster) == self.owner
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '.');
         let name = Self {

@@ -51,11 +51,18 @@ pub(crate) fn check_description(description: &Description) -> Result<()> {
             description.size_bytes
         )));
     }
-    let mut texts = description.properties.keys().chain([&description.created]);
+    let promoted = description
+        .lineage
+        .promotions
+        .iter()
+        .map(|promotion| &promotion.at);
+    let mut texts = description
+        .properties
+        .keys()
+        .chain([&description.created])
+        .chain(promoted);
     if texts.any(|text| text.contains(char::is_control)) {
-        return Err(Error::invalid(
-            "a property key or the creation time has a control character",
-        ));
+        return Err(Error::invalid("a property key or a time has a control character"));
     }
     if serde_json::to_vec(description).map_err(Error::local)?.len() > MAX_DESCRIPTION_BYTES {
         return Err(Error::invalid("the properties of the volume exceed 60 KiB"));

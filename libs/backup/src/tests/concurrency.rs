@@ -18,7 +18,7 @@ async fn history() -> (Target, Snapshot, Snapshot) {
     (target, first, second)
 }
 
-fn interleave(
+pub(super) fn interleave(
     target: &Target,
     request: usize,
     snapshot: &Snapshot,
@@ -45,7 +45,7 @@ fn back_up(snapshot: Snapshot, repository: Repository) -> BoxFuture<'static, ()>
 }
 
 /// Runs a scenario for each request number, until it makes fewer requests than that.
-async fn at_every_request(scenario: impl AsyncFn(usize) -> Arc<Hooked>) {
+pub(super) async fn at_every_request(scenario: impl AsyncFn(usize) -> Arc<Hooked>) {
     for request in 0.. {
         println!("request {request}");
         if scenario(request).await.requests.load(Relaxed) <= request {

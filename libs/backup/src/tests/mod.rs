@@ -1,5 +1,6 @@
 //! Tests of whole operations. `harness` has the volumes and the fault injection.
 
+mod clusters;
 mod concurrency;
 mod cost;
 mod damage;
