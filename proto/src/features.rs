@@ -54,6 +54,10 @@ impl Features {
     /// The satellite reports `Status.gateway` and acts on `Engine.target`.
     pub const TARGETS: Self = Self(1 << 25);
 
+    /// The satellite restores backups into existing volumes, lists a volume's history in a remote, and honours the
+    /// lineage of backups and the proxy and addressing style of remotes.
+    pub const MIRRORS: Self = Self(1 << 26);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -69,6 +73,7 @@ impl Features {
             | Self::CHECKSUMS.0
             | Self::FREEZE.0
             | Self::TARGETS.0
+            | Self::MIRRORS.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );
