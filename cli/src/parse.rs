@@ -62,6 +62,11 @@ pub(crate) fn properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, St
         .map_err(|error| Failure::new(Exit::Usage, format!("the property {error}")))
 }
 
+/// The change that a pair of flags such as `--freeze` and `--no-freeze` requests.
+pub(crate) fn toggle(on: bool, off: bool) -> Option<bool> {
+    (on || off).then_some(on)
+}
+
 /// A tag, trimmed.
 pub(crate) fn tag(text: &str) -> Result<String, String> {
     let tag = text.trim().to_owned();

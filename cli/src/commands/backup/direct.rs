@@ -110,6 +110,8 @@ fn settings(global: &Global, mut access: AccessArgs, url: &str) -> Result<Settin
         ca_certificates: spec.ca_certificates,
         passphrase: spec.passphrase.map(secret),
         repository_id: None,
+        proxy: spec.proxy,
+        virtual_hosted: spec.virtual_hosted,
     })
 }
 

@@ -36,6 +36,15 @@ pub(crate) struct AccessArgs {
     /// CA bundle for the certificate of the endpoint [default: the system's]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub(crate) endpoint_ca_file: Option<PathBuf>,
+    /// HTTP proxy for the requests to S3, as `http://HOST:PORT`
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
+    /// File with the URL of a proxy that needs a password, as `http://USER:PASSWORD@HOST:PORT`
+    #[arg(long, value_name = "FILE", conflicts_with = "proxy", value_hint = ValueHint::FilePath)]
+    proxy_file: Option<PathBuf>,
+    /// Put the bucket into the host name of requests instead of their path
+    #[arg(long)]
+    virtual_hosted: bool,
 }
 
 impl AccessArgs {
@@ -45,6 +54,8 @@ impl AccessArgs {
         url.trim().clone_into(&mut spec.url);
         spec.endpoint.clone_from(&self.endpoint);
         spec.region.clone_from(&self.region);
+        spec.proxy = read_proxy(self.proxy.as_deref(), self.proxy_file.as_deref())?;
+        spec.virtual_hosted = self.virtual_hosted;
         spec.instance_credentials = self.instance_credentials;
         let is_s3 = spec.url.to_ascii_lowercase().starts_with("s3://");
         spec.credentials = match &self.credentials_file {
@@ -110,8 +121,20 @@ fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
     Ok(Secret(passphrase.to_owned()))
 }
 
+/// The URL of `--proxy`, or the one in `--proxy-file`.
+pub(super) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Option<String>, Failure> {
+    let Some(path) = file else {
+        return Ok(url.map(str::to_owned));
+    };
+    let text = text::read(path).map_err(|error| unreadable("--proxy-file", &error))?;
+    match text.trim() {
+        "" => Err(unusable("proxy", path, "it is empty").help("write the URL of the proxy into it")),
+        url => Ok(Some(url.to_owned())),
+    }
+}
+
 /// Reads the certificates of a PEM file. Anything else in it, such as a private key, is left out.
-fn read_certificates(path: &Path) -> Result<String, Failure> {
+pub(super) fn read_certificates(path: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
     let bytes = File::open(path)
@@ -150,6 +173,7 @@ mod tests {
         for failure in [
             read_credentials(path).unwrap_err(),
             read_passphrase(path).unwrap_err(),
+            read_proxy(None, Some(path)).unwrap_err(),
         ] {
             assert!(!failure.render().contains("hunter2"));
         }

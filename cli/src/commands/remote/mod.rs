@@ -31,19 +31,8 @@ pub(crate) enum RemoteVerb {
         #[arg(add = completion::remotes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change the credentials or the bandwidth limit of a remote
-    #[command(group = ArgGroup::new("change").required(true).multiple(true))]
-    Set {
-        /// Remote name
-        #[arg(add = completion::remotes(), value_parser = parse::existing)]
-        name: String,
-        /// File with the new S3 access key
-        #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
-        credentials_file: Option<PathBuf>,
-        /// Maximum bytes per second for each storage node, such as 50Mi; 0 means no limit
-        #[arg(long, group = "change", value_name = "RATE", value_parser = bandwidth_limit)]
-        bandwidth_limit: Option<u64>,
-    },
+    /// Change how the storage nodes reach a remote; they test the new settings first
+    Set(Box<SetArgs>),
     /// Allow tenants to use a remote; each sees only its own backups
     Grant(TenantArgs),
     /// Stop tenants from using a remote; their backups are kept
@@ -74,6 +63,45 @@ pub(crate) struct CreateArgs {
     tenant: Vec<String>,
     #[command(flatten)]
     if_exists: IfExists,
+}
+
+/// Arguments of `storctl remote set`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true))]
+pub(crate) struct SetArgs {
+    /// Remote name
+    #[arg(add = completion::remotes(), value_parser = parse::existing)]
+    name: String,
+    /// File with the new S3 access key
+    #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    credentials_file: Option<PathBuf>,
+    /// Maximum bytes per second for each storage node, such as 50Mi; 0 means no limit
+    #[arg(long, group = "change", value_name = "RATE", value_parser = bandwidth_limit)]
+    bandwidth_limit: Option<u64>,
+    /// URL of the S3-compatible service, which must hold the same repository; "" means Amazon S3
+    #[arg(long, group = "change", value_name = "URL")]
+    endpoint: Option<String>,
+    /// S3 region
+    #[arg(long, group = "change")]
+    region: Option<String>,
+    /// CA bundle for the certificate of the endpoint
+    #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    endpoint_ca_file: Option<PathBuf>,
+    /// Use the system's CA bundle again
+    #[arg(long, group = "change", conflicts_with = "endpoint_ca_file")]
+    no_endpoint_ca: bool,
+    /// HTTP proxy for the requests to S3, as `http://HOST:PORT`; "" means none
+    #[arg(long, group = "change", value_name = "URL")]
+    proxy: Option<String>,
+    /// File with the URL of a proxy that needs a password, as `http://USER:PASSWORD@HOST:PORT`
+    #[arg(long, group = "change", value_name = "FILE", conflicts_with = "proxy", value_hint = ValueHint::FilePath)]
+    proxy_file: Option<PathBuf>,
+    /// Put the bucket into the host name of requests
+    #[arg(long, group = "change")]
+    virtual_hosted: bool,
+    /// Put the bucket into the path of requests
+    #[arg(long, group = "change", conflicts_with = "virtual_hosted")]
+    no_virtual_hosted: bool,
 }
 
 /// Arguments of `storctl remote grant` and `revoke`.
@@ -114,17 +142,17 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
                 .for_each(&names, async |context, name| delete(context, name).await)
                 .await;
         }
-        RemoteVerb::Set {
-            name,
-            credentials_file,
-            bandwidth_limit,
-        } => {
-            change.credentials = credentials_file
-                .as_deref()
-                .map(access::read_credentials)
-                .transpose()?;
-            change.max_bytes_per_second = bandwidth_limit;
-            name
+        RemoteVerb::Set(args) => {
+            let (key_file, ca_file) = (args.credentials_file.as_deref(), args.endpoint_ca_file.as_deref());
+            change.credentials = key_file.map(access::read_credentials).transpose()?;
+            let certificates = ca_file.map(access::read_certificates).transpose()?;
+            change.ca_certificates = certificates.or_else(|| args.no_endpoint_ca.then(String::new));
+            change.proxy = access::read_proxy(args.proxy.as_deref(), args.proxy_file.as_deref())?;
+            change.virtual_hosted = parse::toggle(args.virtual_hosted, args.no_virtual_hosted);
+            change.endpoint = args.endpoint;
+            change.region = args.region;
+            change.max_bytes_per_second = args.bandwidth_limit;
+            args.name
         }
         RemoteVerb::Grant(args) => {
             change.grant = args.tenants;
@@ -246,7 +274,16 @@ fn describe(remote: &Remote) -> String {
         .field("Name", remote.name.as_str())
         .optional("URL", remote.url.as_deref().unwrap_or_default())
         .optional("Endpoint", remote.endpoint.as_deref().unwrap_or_default())
-        .optional("Region", remote.region.as_deref().unwrap_or_default());
+        .optional("Region", remote.region.as_deref().unwrap_or_default())
+        .optional("Proxy", remote.proxy.as_deref().unwrap_or_default())
+        .optional(
+            "Requests",
+            if remote.virtual_hosted {
+                "virtual-hosted"
+            } else {
+                ""
+            },
+        );
     if remote.instance_credentials {
         fields.field("Credentials", "from each node's cloud instance");
     }
