@@ -20,3 +20,21 @@ pub(crate) fn short_time(time: &str) -> String {
         Err(_) => time.to_owned(),
     }
 }
+
+/// Formats the age of an RFC 3339 timestamp, as in `3 s ago`.
+pub(crate) fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
+    let then = time.parse::<jiff::Timestamp>().ok()?;
+    let seconds = now.as_second().saturating_sub(then.as_second());
+    Some(match seconds {
+        i64::MIN..=0 => "now".to_owned(),
+        1..=119 => format!("{seconds} s ago"),
+        120..=7199 => format!("{} min ago", seconds / 60),
+        7200..=172_799 => format!("{} h ago", seconds / 3600),
+        _ => format!("{} days ago", seconds / 86_400),
+    })
+}
+
+/// Formats a timestamp with its age, as in `2026-01-01 00:00:00Z (3 s ago)`.
+pub(crate) fn ago(time: &str, now: jiff::Timestamp) -> String {
+    age(time, now).map_or_else(|| time.to_owned(), |age| format!("{} ({age})", short_time(time)))
+}

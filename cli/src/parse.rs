@@ -21,6 +21,15 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// The age of data, such as `24h`. It needs a unit, because a bare `24` is hardly meant as seconds.
+pub(crate) fn age(text: &str) -> Result<Duration, String> {
+    let seconds = duration::seconds(text).map_err(|error| error.to_string())?;
+    if seconds == 0 || !text.contains(char::is_alphabetic) {
+        return Err("write a positive duration with a unit, such as 30m, 24h or 7d".to_owned());
+    }
+    Ok(Duration::from_secs(seconds))
+}
+
 /// The lifetime of a token in days: `90` or `2w`.
 pub(crate) fn token_days(text: &str) -> Result<u32, String> {
     match duration::days(text).map_err(|error| error.to_string())? {

@@ -11,6 +11,13 @@ fn or_empty(value: Option<&String>) -> &str {
 }
 
 pub(super) fn table(backups: &[Backup]) -> Table {
+    let mut clusters = backups
+        .iter()
+        .map(|one| &one.cluster_id)
+        .filter(|id| !id.is_empty());
+    let shows_cluster = clusters
+        .next()
+        .is_some_and(|first| clusters.any(|id| id != first));
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::optional("TENANT"),
@@ -19,6 +26,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
         Column::right("UPLOADED"),
         Column::left("CREATED"),
         Column::optional("SCHEDULE"),
+        Column::optional("CLUSTER"),
         Column::optional("ERROR"),
     ]);
     for backup in backups {
@@ -37,6 +45,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
             known(size::format(backup.uploaded_bytes)),
             known(short_time(&backup.created)),
             or_empty(backup.schedule.as_ref()).into(),
+            or_empty(shows_cluster.then_some(&backup.cluster_id)).into(),
             Cell::new(
                 backup
                     .damage

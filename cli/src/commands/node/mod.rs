@@ -17,6 +17,7 @@ use crate::commands::completion;
 use crate::commands::join_token;
 use crate::commands::volume::{left_behind, tombstones};
 use crate::context::Context;
+use crate::duration::ago;
 use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
@@ -412,22 +413,6 @@ fn describe(node: &NodeDetails, now: jiff::Timestamp) -> String {
         text.extend([format!("\n{}", table.render(width()))]);
     }
     text
-}
-
-/// Formats a timestamp with its age, as in `2026-01-01 00:00:00Z (3 s ago)`.
-fn ago(time: &str, now: jiff::Timestamp) -> String {
-    let Ok(then) = time.parse::<jiff::Timestamp>() else {
-        return time.to_owned();
-    };
-    let seconds = now.as_second().saturating_sub(then.as_second());
-    let ago = match seconds {
-        i64::MIN..=0 => return format!("{} (now)", crate::duration::short_time(time)),
-        1..=119 => format!("{seconds} s"),
-        120..=7199 => format!("{} min", seconds / 60),
-        7200..=172_799 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    };
-    format!("{} ({ago} ago)", crate::duration::short_time(time))
 }
 
 #[cfg(test)]

@@ -22,7 +22,9 @@ mod adopt;
 mod attach;
 mod clone;
 mod delete;
+mod list;
 mod placement;
+mod protection;
 mod rekey;
 mod render;
 mod replica_count;
@@ -52,14 +54,7 @@ pub(crate) enum VolumeVerb {
         if_exists: IfExists,
     },
     /// List volumes
-    List {
-        /// Show only volumes with a replica or an attachment on this node
-        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
-        node: Option<String>,
-        /// Show only the volumes of this tenant
-        #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
-        tenant: Option<String>,
-    },
+    List(list::ListArgs),
     /// Show the details of a volume: replicas, attachments and I/O counters
     Describe {
         /// Volume name or id
@@ -168,29 +163,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
     let client = &context.client;
     match verb {
         VolumeVerb::Create(args) => create(context, *args).await,
-        VolumeVerb::List { node, tenant } => {
-            let empty_message = match (&node, &tenant) {
-                // Look up the node or tenant, so that a mistyped name is an error rather than an empty list.
-                (Some(node), _) => format!("no volumes on node {}", client.node(node).await?.name),
-                (None, Some(tenant)) => {
-                    format!("tenant {} has no volumes", client.tenant(tenant).await?.name)
-                }
-                (None, None) => {
-                    "no volumes found; create one with `storctl volume create NAME SIZE`".to_owned()
-                }
-            };
-            let volumes = {
-                let filter = Filter {
-                    node,
-                    tenant,
-                    volume: None,
-                };
-                client.volumes_with_details(&filter).await?
-            };
-            context.out.list(volumes, &empty_message, |all| {
-                render::table(&all.iter().map(|one| one.volume.clone()).collect::<Vec<_>>())
-            })
-        }
+        VolumeVerb::List(args) => list::list(context, args).await,
         VolumeVerb::Describe { name } => context.out.object(&find(client, &name).await?, render::describe),
         VolumeVerb::Resize {
             name,

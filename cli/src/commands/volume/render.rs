@@ -8,6 +8,7 @@ use stor_api::objects::{
 };
 use stor_api::size;
 
+use super::protection;
 use crate::duration::seconds;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::width;
@@ -82,7 +83,10 @@ pub(super) fn claim(volume: &Volume) -> String {
     }
 }
 
-pub(super) fn table(volumes: &[Volume]) -> Table {
+pub(super) fn table(volumes: &[VolumeDetails]) -> Table {
+    let shows_backups = volumes
+        .iter()
+        .any(|one| one.last_backup.is_some() || !one.schedules.is_empty());
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::right("SIZE"),
@@ -94,6 +98,9 @@ pub(super) fn table(volumes: &[Volume]) -> Table {
         Column::optional("TENANT"),
         Column::optional("CLAIM"),
         Column::optional("CLASS"),
+        Column::optional("MODE"),
+        Column::optional("LAST BACKUP"),
+        Column::optional("SCHEDULES"),
         Column::optional("SCRUB"),
         Column::optional("REASON"),
     ]);
@@ -116,6 +123,13 @@ pub(super) fn table(volumes: &[Volume]) -> Table {
             volume.tenant.clone().unwrap_or_default().into(),
             claim(volume).into(),
             volume.class.clone().unwrap_or_default().into(),
+            protection::mode(volume),
+            if shows_backups {
+                protection::backup_age(volume)
+            } else {
+                "".into()
+            },
+            volume.schedules.join(" ").into(),
             scrub_cell(volume),
             volume.reason.clone().into(),
         ]);
@@ -187,6 +201,8 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
             },
         )
         .field("Created", crate::duration::short_time(&volume.created))
+        .field("Last backup", protection::last_backup(volume))
+        .optional("Schedules", &volume.schedules.join(", "))
         .optional("Scrub", &scrub_summary(volume));
     let mut text = fields.render();
     text.push_str(&damage(volume));
@@ -198,8 +214,7 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
         return text;
     }
     if volume.attachments.is_empty() {
-        let attach = format!("storctl volume attach {} --node NODE", volume.name);
-        text.extend([format!("\nNot attached. To attach it, run `{attach}`.\n")]);
+        text.extend(["\n", &protection::next_step(volume), "\n"]);
     } else {
         text.extend([format!(
             "\nAttachments\n{}",
@@ -503,7 +518,8 @@ mod tests {
 
     #[test]
     fn list_output() {
-        insta::assert_snapshot!(plain(&table(&[detached(), volume()]).render(None)));
+        let volumes = [detached(), volume()].map(|one| VolumeDetails::new(one, 4096, None));
+        insta::assert_snapshot!(plain(&table(&volumes).render(None)));
     }
 
     #[test]

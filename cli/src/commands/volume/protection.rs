@@ -1,0 +1,51 @@
+//! The last backup of a volume, and its part in a mirror or a restore, as lists and descriptions show them.
+
+use jiff::Timestamp;
+use stor_api::objects::VolumeDetails;
+
+use crate::duration::{age, ago};
+use crate::output::table::{Cell, Tone};
+
+pub(super) fn backup_age(volume: &VolumeDetails) -> Cell {
+    match &volume.last_backup {
+        Some(backup) => age(&backup.created, Timestamp::now()).unwrap_or_default().into(),
+        None if volume.standby => "-".into(),
+        None => Cell::new("none", Tone::Warn),
+    }
+}
+
+pub(super) fn last_backup(volume: &VolumeDetails) -> String {
+    let Some(backup) = &volume.last_backup else {
+        return "none known".to_owned();
+    };
+    let time = ago(&backup.created, Timestamp::now());
+    format!(
+        "{} in remote {}, with data from {time}",
+        backup.name, backup.remote
+    )
+}
+
+/// What keeps the volume from being attached.
+pub(super) fn mode(volume: &VolumeDetails) -> Cell {
+    if volume.standby {
+        "standby".into()
+    } else if volume.restore_incomplete {
+        Cell::new("restore-incomplete", Tone::Bad)
+    } else {
+        "".into()
+    }
+}
+
+/// How to get to use a volume that is not attached.
+pub(super) fn next_step(volume: &VolumeDetails) -> String {
+    let name = &volume.name;
+    if volume.standby {
+        format!("A standby cannot be attached until it is promoted. See `storctl mirror describe {name}`.")
+    } else if volume.restore_incomplete {
+        "A restore into the volume is incomplete, so it cannot be attached. If `storctl backup jobs` shows that\n\
+         the restore has failed, repeat it or roll the volume back to the job's snapshot."
+            .to_owned()
+    } else {
+        format!("Not attached. To attach it, run `storctl volume attach {name} --node NODE`.")
+    }
+}
