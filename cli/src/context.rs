@@ -3,13 +3,15 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use stor_api::calls::Call;
 use stor_api::client::{Client, Wish};
 use stor_api::objects::Plan;
+use stor_input::text::printable;
 
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::global_options::Global;
-use crate::output::Output;
+use crate::output::{Output, confirm};
 
 /// Maximum duration of one API call, independent of how long the command waits for the operation to complete.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,6 +53,26 @@ impl Context {
     /// caller sends the request.
     pub(crate) async fn handle_dry_run(&self, request: &Wish<'_>) -> Result<bool, Failure> {
         self.handle_dry_run_all(std::slice::from_ref(request)).await
+    }
+
+    /// Unless `--yes` was given, makes a dry run and asks whether to perform its steps.
+    pub(crate) async fn confirm_plan(
+        &self,
+        dry_run: Call<Plan>,
+        warning: &str,
+        command: &str,
+    ) -> Result<(), Failure> {
+        if self.yes {
+            return Ok(());
+        }
+        let plan = self.client.send(dry_run).await?;
+        let mut lines: Vec<String> = plan
+            .steps
+            .iter()
+            .map(|step| format!("will {}", printable(step)))
+            .collect();
+        lines.push(warning.to_owned());
+        confirm(&lines.join("\n"), command)
     }
 
     /// Like [`Self::handle_dry_run`], but prints one combined plan for several requests.

@@ -69,8 +69,18 @@ impl Follower {
         if job.state == BackupJobState::Done {
             return Ok(job);
         }
-        Err(Failure::failed(format!("{operation} failed")).detail(job.reason.unwrap_or_default()))
+        let help = recovery(&job).unwrap_or_default();
+        let failure = Failure::failed(format!("{operation} failed"));
+        Err(failure.detail(job.reason.unwrap_or_default()).help(help))
     }
+}
+
+/// How to get a usable volume after a restore in place has stopped.
+fn recovery(job: &BackupJob) -> Option<String> {
+    let snapshot = render::previous_content(job)?;
+    Some(format!(
+        "repeat the restore, or return to the previous content with `storctl snapshot rollback {snapshot}`"
+    ))
 }
 
 fn status(job: &BackupJob) -> String {
@@ -110,10 +120,12 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
     let before = context.client.backup_job(id).await?;
     let was_finished = before.state.is_finished();
     if !context.yes && !was_finished && before.kind == BackupJobKind::Restore {
-        let question = format!(
-            "The {} will be cancelled, and the new volume deleted.",
-            render::operation(&before)
-        );
+        let effect = if before.in_place {
+            "A partly restored volume cannot be attached"
+        } else {
+            "The new volume will be deleted"
+        };
+        let question = format!("The {} will be cancelled. {effect}.", render::operation(&before));
         confirm(&question, &format!("storctl backup cancel {id}"))?;
     }
     let job = context.client.cancel_backup_job(id).await?;
@@ -124,7 +136,8 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
                 job.state.word()
             )
         } else {
-            format!("{} cancelled\n", render::operation(job))
+            let next = recovery(job).map(|help| format!("; {help}")).unwrap_or_default();
+            format!("{} cancelled{next}\n", render::operation(job))
         }
     })
 }

@@ -4,15 +4,16 @@ mod decrypting_sink;
 mod direct;
 mod job;
 mod render;
+mod restore;
 
 use clap::{Args, Subcommand};
 use stor_api::client::{BackupRef, Filter};
-use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec};
+use stor_api::objects::{BackupJob, BackupSpec};
 use stor_api::size;
 
+use crate::commands::completion;
 use crate::commands::remote::access::AccessArgs;
 use crate::commands::snapshot::{self, Name};
-use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
@@ -31,8 +32,8 @@ pub(crate) enum BackupVerb {
     List(Box<ListArgs>),
     /// Show the details of a backup
     Describe(OneBackup),
-    /// Create a new volume from a backup
-    Restore(Box<RestoreArgs>),
+    /// Restore a backup as a new volume, or into an existing one
+    Restore(Box<restore::RestoreArgs>),
     /// Download a backup on a storage node and check every chunk
     Verify(OneBackup),
     /// Write a backup to a raw image file; needs no cluster
@@ -54,7 +55,7 @@ pub(crate) enum BackupVerb {
         #[arg(long, conflicts_with = "job", add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
     },
-    /// Cancel a job; the volume of an unfinished restore is deleted
+    /// Cancel a job; the new volume of an unfinished restore is deleted
     Cancel {
         /// Job ID
         #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]
@@ -81,6 +82,14 @@ pub(crate) struct Location {
 }
 
 impl Location {
+    /// The options as a command line has them.
+    fn options(&self, remote: &str) -> String {
+        match &self.tenant {
+            Some(tenant) => format!("--remote {remote} --tenant {tenant}"),
+            None => format!("--remote {remote}"),
+        }
+    }
+
     fn of<'a>(&'a self, remote: &'a str, backup: &'a Name) -> BackupRef<'a> {
         let mut reference = BackupRef::new(remote, &backup.volume, &backup.name);
         reference.tenant = self.tenant.as_deref();
@@ -134,42 +143,6 @@ pub(crate) struct ListArgs {
     access: AccessArgs,
 }
 
-/// Arguments of `storctl backup restore`.
-#[derive(Debug, Args)]
-pub(crate) struct RestoreArgs {
-    #[command(flatten)]
-    source: OneBackup,
-    /// Name of the new volume
-    #[arg(long = "as", value_name = "NEW", value_parser = parse::volume_name)]
-    name: String,
-    /// Size of the new volume [default and minimum: the size of the backup]
-    #[arg(long, value_parser = parse::volume_size)]
-    size: Option<parse::VolumeSize>,
-    /// Class that supplies defaults for the other options [default: the backup's, if this cluster has it]
-    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
-    class: Option<String>,
-    /// Number of replicas [default: from the class, otherwise from the backup]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
-    replicas: Option<u8>,
-    /// Pool to allocate replicas from [default: from the class, otherwise any]
-    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-    pool: Option<String>,
-    /// Tag that the pool must have; repeatable
-    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
-    tag: Vec<String>,
-    /// Node property, such as zone, that must differ between replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    spread: Option<String>,
-    /// Node property that must be the same for all replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    together: Option<String>,
-    /// Minimum number of in-sync replicas [default: 1, or 2 with 3 or more replicas]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
-    min_in_sync: Option<u8>,
-    #[command(flatten)]
-    if_exists: IfExists,
-}
-
 fn backup_name(text: &str) -> Result<Name, String> {
     snapshot::existing(text).map_err(|_| format!("invalid backup name {text:?}; expected VOLUME@NAME"))
 }
@@ -196,7 +169,7 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
                 render::describe,
             )
         }
-        BackupVerb::Restore(args) => restore(context, *args).await,
+        BackupVerb::Restore(args) => restore::run(context, *args).await,
         BackupVerb::Verify(args) => verify(context, &args).await,
         BackupVerb::Export(_) => Err(Failure::failed("`backup export` does not use a cluster")),
         BackupVerb::Delete { backups, location } => delete(context, &backups, &location).await,
@@ -298,46 +271,6 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     })
 }
 
-async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let (client, OneBackup { backup, location }) = (&context.client, &args.source);
-    let remote = select_remote(context, location.remote.as_deref()).await?;
-    let existing = volume::check_existing(context, &args.name, args.if_exists).await?;
-    let spec = RestoreSpec {
-        name: args.name,
-        size_bytes: args.size.map(|size| size.bytes),
-        class: args.class,
-        replicas: args.replicas,
-        pool: args.pool,
-        tags: args.tag,
-        spread: args.spread,
-        together: args.together,
-        min_in_sync: args.min_in_sync,
-    };
-    let reference = location.of(&remote, backup);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&client.plan_backup_restore(reference, &spec).await?);
-    }
-    let job = client.restore_backup(reference, &spec).await?;
-    // A restore that is still running does copy the data.
-    let existing = existing.filter(|_| job.state.is_finished());
-    if context.no_wait {
-        return print_started(context, &job, existing);
-    }
-    let volume = job::interruptible(async |follower| {
-        follower.wait(context, job).await?;
-        // The job may have taken longer than --timeout.
-        let mut context = context.clone();
-        context.deadline = std::time::Instant::now() + context.timeout;
-        volume::wait_until_created(&context, &spec.name).await
-    })
-    .await?;
-    context.out.created(existing, &volume, |volume| {
-        volume::created_from_message(volume, &format!("backup {backup}"), true)
-    })
-}
-
 async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -> Result<(), Failure> {
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let reference = location.of(&remote, backup);
@@ -371,18 +304,8 @@ async fn delete(context: &Context, backups: &[Name], location: &Location) -> Res
             "{} will be deleted from remote {remote}. This cannot be undone.",
             names.join(", ")
         );
-        let tenant = location
-            .tenant
-            .as_ref()
-            .map(|tenant| format!(" --tenant {tenant}"))
-            .unwrap_or_default();
-        confirm(
-            &question,
-            &format!(
-                "storctl backup delete {} --remote {remote}{tenant}",
-                names.join(" ")
-            ),
-        )?;
+        let (names, options) = (names.join(" "), location.options(&remote));
+        confirm(&question, &format!("storctl backup delete {names} {options}"))?;
     }
     job::interruptible(async |follower| {
         let one = async |context: &Context, backup: &Name| {

@@ -94,9 +94,15 @@ pub(super) fn describe(backup: &Backup) -> String {
 /// The backup of a job, and the volume that it is restored to.
 fn subject(job: &BackupJob) -> String {
     match &job.target {
+        Some(target) if job.in_place => format!("{}@{} into {target}", job.volume, job.name),
         Some(target) => format!("{}@{} as {target}", job.volume, job.name),
         None => format!("{}@{}", job.volume, job.name),
     }
+}
+
+/// The snapshot in which a restore in place keeps the previous content, as `VOLUME@NAME`.
+pub(super) fn previous_content(job: &BackupJob) -> Option<String> {
+    Some(format!("{}@{}", job.target.as_ref()?, job.snapshot.as_ref()?))
 }
 
 /// What a job does, such as "verification of db1@monday".
@@ -169,7 +175,11 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
             .field("Read", size::format(job.read_bytes))
             .field("Uploaded", size::format(job.uploaded_bytes));
     }
+    if job.downloaded_bytes > 0 {
+        fields.field("Downloaded", size::format(job.downloaded_bytes));
+    }
     fields
+        .optional("Previous content", &previous_content(job).unwrap_or_default())
         .field("Created", short_time(&job.created))
         .optional(
             "Finished",

@@ -1,0 +1,124 @@
+//! `storctl backup restore`: as a new volume, or into an existing one.
+
+use clap::{ArgGroup, Args};
+use stor_api::objects::RestoreSpec;
+use stor_api::{calls, size};
+
+use super::{OneBackup, job, print_started, render, select_remote};
+use crate::commands::{completion, snapshot, volume};
+use crate::context::Context;
+use crate::error::Failure;
+use crate::existing::IfExists;
+use crate::parse;
+
+/// Arguments of `storctl backup restore`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("destination").required(true))]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    source: OneBackup,
+    /// Name of the new volume
+    #[arg(long = "as", group = "destination", value_name = "NEW", value_parser = parse::volume_name)]
+    name: Option<String>,
+    /// Detached volume to overwrite; only the differences are downloaded, and a snapshot keeps its content
+    #[arg(long, group = "destination", value_name = "EXISTING", add = completion::volumes(), value_parser = parse::existing,
+        conflicts_with_all = ["size", "class", "replicas", "pool", "tag", "spread", "together", "min_in_sync", "if_exists"])]
+    into: Option<String>,
+    /// Size of the new volume [default and minimum: the size of the backup]
+    #[arg(long, value_parser = parse::volume_size)]
+    size: Option<parse::VolumeSize>,
+    /// Class that supplies defaults for the other options [default: the backup's, if this cluster has it]
+    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
+    class: Option<String>,
+    /// Number of replicas [default: from the class, otherwise from the backup]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
+    replicas: Option<u8>,
+    /// Pool to allocate replicas from [default: from the class, otherwise any]
+    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
+    pool: Option<String>,
+    /// Tag that the pool must have; repeatable
+    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
+    tag: Vec<String>,
+    /// Node property, such as zone, that must differ between replicas
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
+    spread: Option<String>,
+    /// Node property that must be the same for all replicas
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
+    together: Option<String>,
+    /// Minimum number of in-sync replicas [default: 1, or 2 with 3 or more replicas]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
+    min_in_sync: Option<u8>,
+    #[command(flatten)]
+    if_exists: IfExists,
+}
+
+pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let Some(name) = args.name else {
+        return in_place(context, &args.source, &args.into.unwrap_or_default()).await;
+    };
+    let (client, OneBackup { backup, location }) = (&context.client, &args.source);
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    let existing = volume::check_existing(context, &name, args.if_exists).await?;
+    let spec = RestoreSpec {
+        name,
+        size_bytes: args.size.map(|size| size.bytes),
+        class: args.class,
+        replicas: args.replicas,
+        pool: args.pool,
+        tags: args.tag,
+        spread: args.spread,
+        together: args.together,
+        min_in_sync: args.min_in_sync,
+    };
+    let reference = location.of(&remote, backup);
+    if context.dry_run {
+        return context
+            .out
+            .plan(&client.plan_backup_restore(reference, &spec).await?);
+    }
+    let job = client.restore_backup(reference, &spec).await?;
+    // A restore that is still running does copy the data.
+    let existing = existing.filter(|_| job.state.is_finished());
+    if context.no_wait {
+        return print_started(context, &job, existing);
+    }
+    let volume = job::interruptible(async |follower| {
+        follower.wait(context, job).await?;
+        // The job may have taken longer than --timeout.
+        let mut context = context.clone();
+        context.deadline = std::time::Instant::now() + context.timeout;
+        volume::wait_until_created(&context, &spec.name).await
+    })
+    .await?;
+    context.out.created(existing, &volume, |volume| {
+        volume::created_from_message(volume, &format!("backup {backup}"), true)
+    })
+}
+
+async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result<(), Failure> {
+    let (client, OneBackup { backup, location }) = (&context.client, source);
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    let call = calls::restore_backup_into(location.of(&remote, backup), volume);
+    if context.dry_run {
+        return context.out.plan(&client.send(call.dry_run()).await?);
+    }
+    let warning = format!("The content of volume {volume} will be replaced with backup {backup}.");
+    let options = location.options(&remote);
+    let command = format!("storctl backup restore {backup} --into {volume} {options}");
+    context
+        .confirm_plan(call.clone().dry_run(), &warning, &command)
+        .await?;
+    snapshot::warn_of_copying(context, &[volume]).await?;
+    let job = client.send(call).await?;
+    if context.no_wait {
+        return print_started(context, &job, None);
+    }
+    let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
+    context.out.object(&job, |job| {
+        let downloaded = size::format(job.downloaded_bytes);
+        let kept = render::previous_content(job)
+            .map(|snapshot| format!("snapshot {snapshot} keeps the previous content until you delete it\n"))
+            .unwrap_or_default();
+        format!("backup {backup} restored into volume {volume}: {downloaded} downloaded\n{kept}")
+    })
+}
