@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use stor_api::client::Error;
 
 use crate::context::Context;
 use crate::duration::seconds;
@@ -15,6 +16,23 @@ use crate::output::{Format, note};
 /// takes only tens of milliseconds.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the controllers may be unavailable before a wait ends. It covers an election or a reboot.
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// The growing pause between two polls.
+#[derive(Default)]
+pub(crate) struct Backoff(Duration);
+
+impl Backoff {
+    fn next_interval(&mut self) -> Duration {
+        self.0 = (self.0 * 3 / 2).clamp(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        self.0
+    }
+
+    pub(crate) async fn sleep(&mut self) {
+        tokio::time::sleep(self.next_interval()).await;
+    }
+}
 
 /// The result of one poll.
 #[derive(Debug)]
@@ -33,7 +51,7 @@ pub(crate) async fn until<T>(
     mut poll: impl AsyncFnMut() -> Result<PollResult<T>, Failure>,
 ) -> Result<T, Failure> {
     let mut display = ProgressDisplay::new(context, operation);
-    let mut interval = INITIAL_POLL_INTERVAL;
+    let mut backoff = Backoff::default();
     loop {
         let status = match poll().await {
             Ok(PollResult::Done(value)) => {
@@ -63,8 +81,27 @@ pub(crate) async fn until<T>(
                      or use --timeout to wait longer",
             ));
         }
-        tokio::time::sleep(interval.min(remaining)).await;
-        interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+        tokio::time::sleep(backoff.next_interval().min(remaining)).await;
+    }
+}
+
+/// Repeats a read while the controllers are unavailable, and passes each cause to `report`.
+pub(crate) async fn through_outage<T>(
+    mut report: impl FnMut(&str),
+    read: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let started = Instant::now();
+    loop {
+        match read().await.map_err(Failure::from) {
+            Err(failure)
+                if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
+                    && started.elapsed() < OUTAGE_TIMEOUT =>
+            {
+                report(&failure.title);
+            }
+            result => return result,
+        }
+        tokio::time::sleep(MAX_POLL_INTERVAL).await;
     }
 }
 
@@ -117,4 +154,22 @@ fn spinner() -> ProgressBar {
     }
     bar.enable_steady_tick(Duration::from_millis(100));
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_is_repeated_while_no_controller_is_reachable() {
+        let (attempts, mut reports) = (Cell::new(0), 0);
+        let read = async || match attempts.replace(attempts.get() + 1) {
+            0 => Err(Error::Unreachable { tried: Vec::new() }),
+            attempt => Ok(attempt),
+        };
+        assert_eq!(through_outage(|_| reports += 1, read).await.unwrap(), 1);
+        assert_eq!(reports, 1);
+    }
 }

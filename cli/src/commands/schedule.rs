@@ -1,5 +1,8 @@
 //! The `storctl schedule` commands.
 
+mod run;
+mod set;
+
 use clap::{ArgGroup, Args, Subcommand};
 use stor_api::objects::{Schedule, ScheduleSpec, ScheduleState};
 
@@ -25,12 +28,28 @@ pub(crate) enum ScheduleVerb {
         #[arg(add = completion::schedules(), value_parser = parse::existing)]
         name: String,
     },
-    /// Delete a schedule; its snapshots and backups are kept
-    Delete {
-        /// Schedule names
-        #[arg(required = true, value_name = "NAME", add = completion::schedules(), value_parser = parse::existing)]
-        names: Vec<String>,
+    /// Change a schedule; it goes on pruning the snapshots and backups that it has made
+    Set(Box<set::SetArgs>),
+    /// Start no more runs of a schedule until it is resumed
+    Pause(Names),
+    /// Let a paused schedule run again
+    Resume(Names),
+    /// Run a schedule now, even if it is paused, and wait for its snapshots and backups
+    Run {
+        /// Schedule name
+        #[arg(add = completion::schedules(), value_parser = parse::existing)]
+        name: String,
     },
+    /// Delete a schedule; its snapshots and backups are kept
+    Delete(Names),
+}
+
+/// The arguments of a command for several schedules.
+#[derive(Debug, Args)]
+pub(crate) struct Names {
+    /// Schedule names
+    #[arg(required = true, value_name = "NAME", add = completion::schedules(), value_parser = parse::existing)]
+    names: Vec<String>,
 }
 
 /// Arguments of `storctl schedule create`.
@@ -39,9 +58,12 @@ pub(crate) enum ScheduleVerb {
 pub(crate) struct CreateArgs {
     /// Schedule name; the snapshots are named NAME-YYYYMMDD-HHMM
     name: String,
-    /// When to run, in UTC: minute, hour, day of the month, month and weekday
+    /// When to run: minute, hour, day of the month, month and weekday
     #[arg(long, value_name = "EXPRESSION")]
     cron: String,
+    /// Time zone of the expression, such as Europe/Vienna [default: UTC]
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
     /// Take snapshots of this volume
     #[arg(long, group = "target", add = completion::volumes(), value_parser = parse::existing)]
     volume: Option<String>,
@@ -61,6 +83,15 @@ pub(crate) struct CreateArgs {
     /// Freeze the mounted file system of each volume for its snapshot
     #[arg(long, conflicts_with = "catalogue")]
     freeze: bool,
+    /// Take the snapshots of all volumes at one instant
+    #[arg(long, conflicts_with = "catalogue")]
+    group: bool,
+    /// Verify the backups of every Nth run
+    #[arg(long, value_name = "N", requires = "remote", conflicts_with = "catalogue")]
+    verify_every: Option<u16>,
+    /// Read and upload all data in every Nth run
+    #[arg(long, value_name = "N", requires = "remote", conflicts_with = "catalogue")]
+    full_every: Option<u16>,
     /// Keep the newest N snapshots of each volume
     #[arg(long, group = "retention", value_name = "N")]
     keep: Option<u16>,
@@ -92,7 +123,11 @@ pub(crate) async fn run(context: &Context, verb: ScheduleVerb) -> Result<(), Fai
                 .out
                 .object(&schedule, |schedule| describe(schedule, width()))
         }
-        ScheduleVerb::Delete { names } => {
+        ScheduleVerb::Set(args) => set::set(context, *args).await,
+        ScheduleVerb::Pause(Names { names }) => set::pause(context, &names, true).await,
+        ScheduleVerb::Resume(Names { names }) => set::pause(context, &names, false).await,
+        ScheduleVerb::Run { name } => run::run(context, &name).await,
+        ScheduleVerb::Delete(Names { names }) => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)
                 .await
@@ -108,6 +143,10 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.catalogue = args.catalogue;
     spec.remote = args.remote;
     spec.freeze = args.freeze;
+    spec.time_zone = args.time_zone;
+    spec.group = args.group;
+    spec.verify_every = args.verify_every.unwrap_or(0);
+    spec.full_every = args.full_every.unwrap_or(0);
     spec.keep = args.keep.unwrap_or(0);
     spec.keep_daily = args.keep_daily.unwrap_or(0);
     spec.keep_weekly = args.keep_weekly.unwrap_or(0);
@@ -129,10 +168,14 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
             time(schedule.next_run.as_deref())
         )
     })?;
+    remark_if_empty(context, &schedule);
+    Ok(())
+}
+
+fn remark_if_empty(context: &Context, schedule: &Schedule) {
     if schedule.volumes == 0 && !schedule.target.catalogue {
         context.out.remark("no volume matches the schedule yet");
     }
-    Ok(())
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
@@ -165,19 +208,37 @@ fn time(time: Option<&str>) -> String {
     time.map_or_else(|| "never".to_owned(), short_time)
 }
 
+fn next_run(schedule: &Schedule) -> String {
+    if schedule.paused {
+        "paused".to_owned()
+    } else {
+        time(schedule.next_run.as_deref())
+    }
+}
+
+fn every(runs: u16) -> String {
+    match runs {
+        0 => String::new(),
+        1 => "every run".to_owned(),
+        _ => format!("every {runs} runs"),
+    }
+}
+
 fn state(schedule: &Schedule) -> Cell {
-    let tone = match schedule.state {
+    let state = schedule.effective_state();
+    let tone = match state {
         ScheduleState::Ready | ScheduleState::Running => Tone::Good,
         ScheduleState::Failed => Tone::Bad,
         _ => Tone::Warn,
     };
-    Cell::new(schedule.state.word(), tone)
+    Cell::new(state.word(), tone)
 }
 
 fn table(schedules: &[Schedule]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("CRON"),
+        Column::optional("TIME ZONE"),
         Column::left("TARGET"),
         Column::optional("REMOTE"),
         Column::left("KEEP"),
@@ -190,31 +251,36 @@ fn table(schedules: &[Schedule]) -> Table {
         table.row([
             schedule.name.clone().into(),
             schedule.cron.clone().into(),
+            schedule.time_zone.clone().unwrap_or_default().into(),
             schedule.target.to_string().into(),
             schedule.remote.clone().unwrap_or_default().into(),
             schedule.describe_retention().into(),
             state(schedule),
             schedule.volumes.to_string().into(),
             schedule.snapshots.to_string().into(),
-            time(schedule.next_run.as_deref()).into(),
+            next_run(schedule).into(),
         ]);
     }
     table
 }
 
 fn describe(schedule: &Schedule, width: Option<usize>) -> String {
+    let zone = schedule.time_zone.as_deref().unwrap_or("UTC");
     let mut fields = Fields::default();
     fields
         .field("Name", schedule.name.as_str())
-        .field("Cron", format!("{} (UTC)", schedule.cron))
+        .field("Cron", format!("{} ({zone})", schedule.cron))
         .field("Target", schedule.target.to_string())
         .optional("Remote", schedule.remote.as_deref().unwrap_or_default())
         .optional("Freeze", if schedule.freeze { "yes" } else { "" })
+        .optional("Group", if schedule.group { "yes" } else { "" })
+        .optional("Verify", &every(schedule.verify_every))
+        .optional("Full backup", &every(schedule.full_every))
         .field("Keep", schedule.describe_retention())
         .field("State", state(schedule))
         .optional("Missed", schedule.missed.as_deref().unwrap_or_default())
         .field("Last run", time(schedule.last_run.as_deref()))
-        .field("Next run", time(schedule.next_run.as_deref()))
+        .field("Next run", next_run(schedule))
         .field("Volumes", schedule.volumes.to_string())
         .field("Snapshots", schedule.snapshots.to_string());
     if schedule.failures.is_empty() {

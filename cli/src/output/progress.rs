@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use stor_api::objects::BackupJob;
 use stor_api::size;
 use stor_input::text::printable;
 
@@ -48,6 +49,12 @@ impl Progress {
         };
         let operation = operation.to_owned();
         Self { operation, display }
+    }
+
+    /// Shows the combined progress of `jobs`.
+    pub(crate) fn update_jobs(&mut self, jobs: &[BackupJob], status: &str) {
+        let done = jobs.iter().map(|job| job.done_bytes).sum();
+        self.update(done, jobs.iter().map(|job| job.total_bytes).sum(), status);
     }
 
     /// `total` is 0 while it is unknown.

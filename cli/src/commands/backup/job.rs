@@ -3,21 +3,15 @@
 //! A wait has no time limit of its own: a job can take days, and the cluster fails one that makes no progress.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
 
-use stor_api::client::Error;
 use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState};
 
 use super::render;
 use crate::context::Context;
-use crate::error::{Exit, Failure};
+use crate::error::Failure;
 use crate::output::confirm;
 use crate::output::progress::Progress;
-
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the controllers may be unavailable before a wait ends. It covers an election or a reboot.
-const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
+use crate::wait::{Backoff, through_outage};
 
 /// Waits for jobs, and knows which one an interruption leaves running.
 #[derive(Default)]
@@ -50,11 +44,10 @@ impl Follower {
         let (id, operation) = (job.id.clone(), render::operation(&job));
         self.unfinished.set(Some(id.clone()));
         let mut progress = Progress::new(context.out.format, &operation);
-        let mut interval = INITIAL_POLL_INTERVAL;
+        let mut backoff = Backoff::default();
         while !job.state.is_finished() {
             progress.update(job.done_bytes, job.total_bytes, &status(&job));
-            tokio::time::sleep(interval).await;
-            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+            backoff.sleep().await;
             let report =
                 |cause: &str| progress.update(job.done_bytes, job.total_bytes, &format!("{cause}; retrying"));
             job = through_outage(report, async || context.client.backup_job(&id).await)
@@ -91,26 +84,6 @@ fn status(job: &BackupJob) -> String {
     }
 }
 
-/// Repeats a read while the controllers are unavailable, and passes each cause to `report`.
-pub(super) async fn through_outage<T>(
-    mut report: impl FnMut(&str),
-    read: impl AsyncFn() -> Result<T, Error>,
-) -> Result<T, Failure> {
-    let started = Instant::now();
-    loop {
-        match read().await.map_err(Failure::from) {
-            Err(failure)
-                if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
-                    && started.elapsed() < OUTAGE_TIMEOUT =>
-            {
-                report(&failure.title);
-            }
-            result => return result,
-        }
-        tokio::time::sleep(MAX_POLL_INTERVAL).await;
-    }
-}
-
 pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
     if context.dry_run {
         return context
@@ -140,20 +113,4 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
             format!("{} cancelled{next}\n", render::operation(job))
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_read_is_repeated_while_no_controller_is_reachable() {
-        let (attempts, mut reports) = (Cell::new(0), 0);
-        let read = async || match attempts.replace(attempts.get() + 1) {
-            0 => Err(Error::Unreachable { tried: Vec::new() }),
-            attempt => Ok(attempt),
-        };
-        assert_eq!(through_outage(|_| reports += 1, read).await.unwrap(), 1);
-        assert_eq!(reports, 1);
-    }
 }

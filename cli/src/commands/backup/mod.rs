@@ -19,9 +19,10 @@ use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists, found};
 use crate::output::{Done, confirm};
+use crate::wait::through_outage;
 use crate::{parse, watch};
 pub(crate) use direct::run as run_without_cluster;
-use job::{Follower, through_outage};
+use job::Follower;
 
 /// Subcommands of `storctl backup`.
 #[derive(Debug, Subcommand)]
