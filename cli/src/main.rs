@@ -113,6 +113,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Target { verb } => Box::pin(commands::target::run(context, verb)).await,
         ClusterNoun::Remote { verb } => Box::pin(commands::remote::run(context, verb)).await,
         ClusterNoun::Backup { verb } => Box::pin(commands::backup::run(context, verb)).await,
+        ClusterNoun::Mirror { verb } => Box::pin(commands::mirror::run(context, verb)).await,
         ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,
         ClusterNoun::Replica { verb } => Box::pin(commands::replica::run(context, verb)).await,
         ClusterNoun::Engine { verb } => Box::pin(commands::engine::run(context, verb)).await,

@@ -16,8 +16,8 @@ use clap::{
 };
 
 use crate::commands::{
-    backup, class, completion, controller, disk, event, login, node, pool, rebalance, remote, replica,
-    schedule, snapshot, support_bundle, target, tenant, token, top, volume,
+    backup, class, completion, controller, disk, event, login, mirror, node, pool, rebalance, remote,
+    replica, schedule, snapshot, support_bundle, target, tenant, token, top, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -148,6 +148,11 @@ pub(crate) enum ClusterNoun {
     Schedule {
         #[command(subcommand)]
         verb: schedule::ScheduleVerb,
+    },
+    /// Keep standby copies of another cluster's volumes, and switch between the clusters
+    Mirror {
+        #[command(subcommand)]
+        verb: mirror::MirrorVerb,
     },
     /// Export volumes over iSCSI or NVMe/TCP
     Target {
@@ -368,6 +373,14 @@ mod tests {
             "backup list --from file:///b --watch",
             "schedule create n --cron @daily --keep 7 --catalogue",
             "remote set r",
+            "backup restore db1@a",
+            "backup restore db1@a --into db1 --as db2",
+            "backup restore db1@a --into db1 --replicas 3",
+            "schedule set n",
+            "volume list --no-backup-within 24",
+            "mirror promote",
+            "mirror promote db1 --tenant t",
+            "mirror promote --all --group g",
             "remote set r --bandwidth-limit 50",
         ] {
             assert!(parsed(line).is_err(), "{line}");

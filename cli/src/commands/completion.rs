@@ -98,6 +98,13 @@ pub(crate) fn schedules() -> ArgValueCandidates {
     })
 }
 
+/// Completes mirror names.
+pub(crate) fn mirrors() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.mirrors().await?.into_iter().map(|m| m.name).collect()))
+    })
+}
+
 /// Completes target names.
 pub(crate) fn targets() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {

@@ -10,6 +10,7 @@ pub(super) mod engine;
 pub(super) mod event;
 pub(super) mod join_token;
 pub(super) mod login;
+pub(super) mod mirror;
 pub(super) mod node;
 pub(super) mod pool;
 pub(super) mod rebalance;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use stor_api::objects::{NodeKind, NodeState, PoolState, ReplicaState, Severity, VolumeState};
+use stor_api::objects::{MirrorState, NodeKind, NodeState, PoolState, ReplicaState, Severity, VolumeState};
 use stor_input::duration;
 
 /// A flag that keeps the objects whose field has one of the given values.
@@ -39,7 +39,7 @@ const fn filter(
 }
 
 #[rustfmt::skip]
-const FILTERS: [FieldFilter; 15] = [
+const FILTERS: [FieldFilter; 18] = [
     filter("volume", "state", "state", variant::<VolumeState>, "in this state, such as degraded"),
     filter("volume", "class", "class", text, "of this class"),
     filter("volume", "pool", "replicas.pool", text, "with a replica in this pool"),
@@ -50,6 +50,9 @@ const FILTERS: [FieldFilter; 15] = [
     filter("pool", "tag", "tags", text, "with this tag"),
     filter("replica", "state", "state", variant::<ReplicaState>, "in this state, such as syncing"),
     filter("replica", "pool", "pool", text, "in this pool"),
+    filter("mirror", "state", "state", variant::<MirrorState>, "in this state, such as standby"),
+    filter("mirror", "tenant", "tenant", text, "of this tenant"),
+    filter("mirror", "group", "group", text, "that this schedule backs up"),
     filter("event", "volume", "object", |name| Ok(format!("volume/{name}")), "of this volume"),
     filter("event", "node", "object", |name| Ok(format!("node/{name}")), "of this node"),
     filter("event", "kind", "kind", text, "of this kind, such as replica-removed"),
@@ -135,7 +138,7 @@ impl Selection {
             let help = format!("Show only entries {}", filter.help);
             list = list.arg(arg.value_parser(ValueParser::new(filter.parse)).help(help));
         }
-        if matches!(noun, "volume" | "node" | "backup") {
+        if matches!(noun, "volume" | "node" | "backup" | "mirror") {
             let help = "Select by property: KEY=VALUE, KEY!=VALUE, KEY or !KEY; all terms must match";
             let arg = repeatable("selector").short('l').value_name("SELECTOR");
             list = list.arg(arg.value_parser(Requirement::parse).help(help));

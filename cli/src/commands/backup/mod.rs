@@ -193,7 +193,7 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
 }
 
 /// The remote that was named, or else the only one that the caller may use.
-async fn select_remote(context: &Context, named: Option<&str>) -> Result<String, Failure> {
+pub(super) async fn select_remote(context: &Context, named: Option<&str>) -> Result<String, Failure> {
     if let Some(name) = named {
         return Ok(name.to_owned());
     }
