@@ -7,6 +7,8 @@
     clippy::panic
 )]
 
+mod protection;
+
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
