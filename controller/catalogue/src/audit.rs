@@ -171,6 +171,8 @@ impl Subject {
             Action::DeleteAnnotation(DeleteAnnotation { kind, name, .. }) => {
                 Some(Self::Name(kind.object(name).name))
             }
+            Action::ChangeSchedule(args) => named(&args.name, format!(" paused={}", args.spec.paused)),
+            Action::RequestScheduleRun(args) => named(&args.run.snapshot_name, String::new()),
             Action::ChangeTarget(args) => named(&args.spec.name, String::new()),
             Action::MoveTarget(args) => named(&args.name, format!(" to {}", args.to)),
             Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),

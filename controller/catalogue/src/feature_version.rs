@@ -12,7 +12,7 @@ use crate::command::{
 };
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = TARGETS;
+pub const NEWEST: u32 = SCHEDULE_CONTROLS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -84,6 +84,10 @@ pub const LOCALITY: u32 = 14;
 /// A volume can be exported as a block target.
 pub const TARGETS: u32 = 15;
 
+/// A schedule can be changed, paused and run on request, and can have a time zone, groups and periodic checks. A
+/// remote can have a proxy. The last backup of each volume is recorded, and routine work records no events.
+pub const SCHEDULE_CONTROLS: u32 = 16;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -105,12 +109,15 @@ impl Action {
             }
             Self::CreateSchedule(CreateSchedule { spec, .. }) => SCHEDULES
                 .max(when(spec.remote.is_some(), BACKUPS))
-                .max(when(spec.freeze, FREEZE)),
+                .max(when(spec.freeze, FREEZE))
+                .max(when(spec.has_controls(), SCHEDULE_CONTROLS)),
+            Self::ChangeSchedule(_) | Self::RequestScheduleRun(_) => SCHEDULE_CONTROLS,
+            Self::FinishBackupJob(end) => BACKUPS.max(when(end.record.is_some(), SCHEDULE_CONTROLS)),
             Self::CreateSnapshots(request) => when(request.freeze, FREEZE),
             Self::AdvanceFreeze(_) => FREEZE,
-            Self::CreateRemote(spec) | Self::ChangeRemote(ChangeRemote { spec, .. }) => {
-                BACKUPS.max(when(spec.settings.repository_id.is_some(), BACKUP_CHECKS))
-            }
+            Self::CreateRemote(spec) | Self::ChangeRemote(ChangeRemote { spec, .. }) => BACKUPS
+                .max(when(spec.settings.repository_id.is_some(), BACKUP_CHECKS))
+                .max(when(spec.has_routing(), SCHEDULE_CONTROLS)),
             Self::RestoreBackup(job) => BACKUPS.max(of_volume(&job.subject.new)),
             Self::PoolFailure(_)
             | Self::ReplacePool(_)
@@ -129,7 +136,6 @@ impl Action {
             | Self::VerifyBackup(_)
             | Self::DeleteBackup(_)
             | Self::AssignBackupJob(_)
-            | Self::FinishBackupJob(_)
             | Self::CancelBackupJob { .. } => BACKUPS,
             Self::RekeyVolume(_) | Self::FinishImport(_) | Self::StartExport(_) | Self::EndTransfer(_) => {
                 VOLUME_FORMATS

@@ -17,6 +17,7 @@ pub mod checksums;
 pub mod command;
 pub mod engine_rollout;
 pub mod feature_version;
+pub mod last_backup;
 pub mod load;
 mod mutations;
 pub mod outcome;

@@ -3,6 +3,8 @@
 //! A snapshot's row holds the ID of the schedule that created it. Only that ID makes it the schedule's own, so
 //! neither a similar snapshot name nor a recreated schedule can cause its deletion.
 
+use std::collections::BTreeMap;
+
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_api::objects::{CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
@@ -11,7 +13,7 @@ use uuid::Uuid;
 
 use crate::command::{ScheduleRun, StoredScheduleSpec, Target};
 use crate::query::{Loading, Result, from_columns, integer, json, malformed, uuid};
-use crate::sql;
+use crate::{load, sql};
 
 /// Maximum number of schedules. The leader examines all of them every second.
 pub const MAX_SCHEDULES: usize = 256;
@@ -27,12 +29,29 @@ pub struct Schedule {
     pub spec: StoredScheduleSpec,
     /// Creation time. No run is planned before it.
     pub created: String,
-    /// Index of the log entry that created the schedule. Runs do not change it.
+    /// Index of the log entry that created or last changed the schedule. Runs do not change it.
     pub revision: u64,
     /// The latest run. It is recorded before its first snapshot is requested.
     pub run: Option<ScheduleRun>,
     /// While the run has volumes left, the name after which it continues.
     pub cursor: Option<String>,
+    /// When the schedule was last resumed or given other times. No run is planned before it.
+    pub replanned: Option<String>,
+}
+
+impl Schedule {
+    /// Whether a volume belongs to the schedule, by the same rule as in [`target_volumes`].
+    pub fn covers(&self, name: &str, class: Option<&str>, properties: &BTreeMap<String, String>) -> bool {
+        let is_targeted = match &self.spec.target {
+            Target::Volume(volume) => volume == name,
+            Target::Class(wanted) => class == Some(wanted),
+            Target::Selector(terms) => terms
+                .iter()
+                .all(|(key, value)| properties.get(key) == Some(value)),
+            Target::Catalogue => return false,
+        };
+        is_targeted || properties.get(SCHEDULE_PROPERTY) == Some(&self.name)
+    }
 }
 
 /// A volume whose latest scheduled snapshot failed.
@@ -102,6 +121,7 @@ impl FromRow<'_, SqliteRow> for Schedule {
             revision: row.try_get("revision")?,
             run: json(row, "run")?,
             cursor: row.try_get("cursor")?,
+            replanned: row.try_get("replanned")?,
         })
     }
 }
@@ -165,6 +185,31 @@ pub fn target_volumes<'a>(
             .bind(schedule)
             .fetch_all(conn)
             .await
+    })
+}
+
+/// Whether a run would find no volume.
+pub fn matches_nothing<'a>(conn: &'a mut SqliteConnection, schedule: &'a Schedule) -> Loading<'a, bool> {
+    Box::pin(async move {
+        let target = &schedule.spec.target;
+        let missing = match target {
+            Target::Volume(name) if load::volume_named(conn, name).await?.is_some() => return Ok(false),
+            Target::Volume(name) => Some(name),
+            Target::Class(_) | Target::Selector(_) | Target::Catalogue => None,
+        };
+        let names = target_volumes(conn, (&schedule.name, target), "", 2).await?;
+        Ok(names.iter().all(|name| Some(name) == missing))
+    })
+}
+
+/// Whether a run has volumes left, or unfinished snapshots, backups or verifications.
+pub fn is_running<'a>(conn: &'a mut SqliteConnection, schedule: &'a Schedule) -> Loading<'a, bool> {
+    Box::pin(async move {
+        if schedule.cursor.is_some() {
+            return Ok(true);
+        }
+        let query = sqlx::query_scalar(sql::schedules::HAS_UNFINISHED_WORK);
+        query.bind(schedule.id.to_string()).fetch_one(conn).await
     })
 }
 

@@ -11,6 +11,8 @@ macro_rules! statements {
     };
 }
 
+pub(crate) mod schedules;
+
 statements! {
     CLUSTER = "SELECT id, created FROM cluster";
     INSERT_CLUSTER = "INSERT INTO cluster (one, id, created) VALUES (1, ?, ?)";
@@ -531,9 +533,9 @@ statements! {
     COUNT_SNAPSHOT_REPAIR = "UPDATE scrubs SET repaired_snapshots = repaired_snapshots + 1 WHERE volume = ?";
 
     /// `?1` is a name, or NULL for all schedules.
-    SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor FROM schedules \
+    SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned FROM schedules \
         WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
-    SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor FROM schedules \
+    SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned FROM schedules \
         WHERE id = ?";
     INSERT_SCHEDULE = "INSERT INTO schedules (id, name, spec, created, revision) VALUES (?, ?, ?, ?, ?)";
     DELETE_SCHEDULE = "DELETE FROM schedules WHERE id = ?";
@@ -634,6 +636,11 @@ statements! {
         AND o.remote = j.remote AND (j.kind <> 'verify' AND o.kind <> 'verify' AND o.node IS NOT NULL \
         OR j.kind = 'backup' AND o.kind = 'backup' AND o.id < j.id \
         OR j.kind = 'delete' AND o.kind IN ('restore', 'verify') AND instr(j.snapshots, o.snapshots))) \
+        AND NOT (j.kind = 'delete' AND (EXISTS (SELECT 1 FROM backup_jobs o WHERE o.schedule = j.schedule \
+        AND o.ended IS NULL AND o.volume = j.volume AND o.kind = 'verify') \
+        OR EXISTS (SELECT 1 FROM schedules s CROSS JOIN backup_jobs o WHERE s.id = j.schedule AND s.spec ->> 'group' \
+        AND o.schedule = s.id AND o.ended IS NULL AND o.kind <> 'delete' \
+        AND o.task -> o.kind ->> '$.run.planned' = j.task ->> '$.delete.run.planned'))) \
         ORDER BY id LIMIT ?2";
     /// Counts the unfinished jobs of remote `?1`, or of all remotes, and those among them of tenant `?2`.
     COUNT_BACKUP_JOBS = "SELECT COUNT(*), COUNT(*) FILTER (WHERE tenant = ?2) FROM backup_jobs \

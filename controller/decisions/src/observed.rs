@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use stor_catalogue::command::StoredRemoteSpec;
 use stor_catalogue::is_newer_view;
 use stor_proto::Features;
 use stor_proto::satellite::{
@@ -149,6 +150,13 @@ impl Observations {
     pub fn runs_backups(&self, node: &str) -> bool {
         self.node(node)
             .is_some_and(|report| report.features.contains(Features::BACKUPS))
+    }
+
+    /// Whether the node runs backups and honours all settings of `remote`. An older one would bypass a proxy.
+    pub fn can_access(&self, node: &str, remote: &StoredRemoteSpec) -> bool {
+        let honours =
+            |report: &NodeReport| !remote.has_routing() || report.features.contains(Features::MIRRORS);
+        self.runs_backups(node) && self.node(node).is_some_and(honours)
     }
 
     /// Whether the node's satellite is known to be too old for checksums.

@@ -254,11 +254,7 @@ impl Apply<'_> {
                 self.event(Severity::Info, "volume-attached", object, &message)
                     .await
             }
-            Purpose::Maintenance => {
-                let message = format!("Node {node} started an offline resync of volume {name}.");
-                self.event(Severity::Info, "healing-started", object, &message)
-                    .await
-            }
+            Purpose::Maintenance => self.record_maintenance_start(before, node).await,
         }
     }
 }

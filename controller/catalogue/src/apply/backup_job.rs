@@ -2,7 +2,7 @@
 
 use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_backup::job::{Deletion, Task};
-use stor_backup::{BackupName, Description, Run};
+use stor_backup::{BackupName, Description};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -10,7 +10,7 @@ use super::backup_request::subjects;
 use super::{Apply, ApplyError, ApplyResult, Severity, json};
 use crate::backup::{self, Job};
 use crate::command::{JobEnd, JobResult};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS};
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -77,9 +77,9 @@ impl Apply<'_> {
         if end.discard {
             self.discard_upload(&job).await?;
         }
-        // A deleted schedule prunes nothing.
-        if let Some(prune) = end.prune.as_ref().filter(|_| !self.dry_run)
-            && self.schedule_exists(job.task.run()).await?
+        if !self.dry_run
+            && self.check_scheduled_backup(&job, end).await?
+            && let Some(prune) = &end.prune
         {
             let task = Task::Delete(prune.subject.clone());
             self.insert_backup_job((prune.id, &job.remote), &task).await?;
@@ -167,6 +167,10 @@ impl Apply<'_> {
             Ok(())
         } else {
             self.record_job_end(job, result).await?;
+            if self.feature_version >= SCHEDULE_CONTROLS {
+                self.update_recent_backups(job, result).await?;
+                self.update_schedule_checks(job, result).await?;
+            }
             self.update_schedule(job, result).await
         }
     }
@@ -223,6 +227,9 @@ impl Apply<'_> {
         if let Some(node) = &job.node {
             self.touch(node).await?;
         }
+        if result.error.is_none() && self.is_routine_job(job).await? {
+            return Ok(());
+        }
         let (name, remote) = (&job.backup, &job.remote);
         // Every new backup uploads at least its manifest.
         let is_repeated =
@@ -256,12 +263,6 @@ impl Apply<'_> {
         .await
     }
 
-    async fn schedule_exists(&mut self, run: Option<&Run>) -> ApplyResult<bool> {
-        let Some(run) = run else { return Ok(false) };
-        let found = schedule::named(self.conn, &run.schedule).await?;
-        Ok(found.is_some_and(|schedule| schedule.id == run.schedule_id))
-    }
-
     /// Records or clears the failure of a run, and deletes the snapshots that the schedule no longer needs.
     async fn update_schedule(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let run = job.task.run();
@@ -274,7 +275,7 @@ impl Apply<'_> {
                 .execute(&mut *self.conn)
                 .await?;
         }
-        let exists = self.schedule_exists(run).await?;
+        let exists = self.schedule_of(run).await?.is_some();
         let Some(run) = run.filter(|_| exists) else {
             return Ok(());
         };

@@ -18,6 +18,7 @@ mod deferred_delete;
 mod engine_rollout;
 mod enrollment;
 mod inherited_mismatch;
+mod last_backup;
 mod multi_attach;
 mod node;
 mod pool;
@@ -32,7 +33,10 @@ mod replica_count;
 mod resize_cancel;
 mod revocation;
 mod rollback;
+mod routine;
 mod schedule;
+mod schedule_checks;
+mod schedule_run;
 mod scrub;
 mod signing_key;
 mod snapshot;
@@ -62,7 +66,7 @@ use super::command::{Action, Command};
 use super::outcome::{Kind, Object, Outcome, Rejected, Reply};
 use super::row::Volume;
 use super::{MAX_EVENTS, sql};
-use crate::feature_version::NEWEST;
+use crate::feature_version::{NEWEST, SCHEDULE_CONTROLS};
 use crate::load;
 use crate::query::integer;
 
@@ -322,7 +326,9 @@ impl Apply<'_> {
             Action::RemoveReplica(args) => Box::pin(self.remove_replica(args.volume, args.replica)),
             Action::CreateSchedule(args) => Box::pin(self.create_schedule(args.id, &args.name, &args.spec)),
             Action::DeleteSchedule(args) => Box::pin(self.delete_schedule(&args.name, args.expect)),
-            Action::StartScheduleRun(args) => Box::pin(self.start_schedule_run(args.schedule, &args.run)),
+            Action::StartScheduleRun(args) => Box::pin(self.start_schedule_run(args, false)),
+            Action::RequestScheduleRun(args) => Box::pin(self.start_schedule_run(args, true)),
+            Action::ChangeSchedule(args) => Box::pin(self.change_schedule(args)),
             Action::ContinueScheduleRun(batch) => Box::pin(self.continue_schedule_run(batch)),
             Action::PruneSnapshots(args) => {
                 Box::pin(self.prune_snapshots(args.schedule, args.after, &args.expired))
@@ -444,6 +450,9 @@ impl Apply<'_> {
             .bind(to)
             .execute(&mut *self.conn)
             .await?;
+        if self.feature_version < SCHEDULE_CONTROLS && to >= SCHEDULE_CONTROLS {
+            self.seed_recent_backups().await?;
+        }
         // Do not report an upgrade for a newly created cluster.
         if !load::nodes(self.conn).await?.is_empty() {
             let object = Object::new(Kind::Cluster, id.to_string());

@@ -57,7 +57,7 @@ impl Apply<'_> {
         )?;
         self.store_remote(spec, ("remote-changed", "changed")).await?;
         if !self.dry_run {
-            // Running jobs get the new credentials and rate limit.
+            // Running jobs get the new settings and rate limit.
             self.touch_all().await?;
         }
         Ok(Outcome::Changed)
@@ -127,10 +127,9 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.clear_backup_damage(name, None).await?;
-        sqlx::query(sql::DELETE_REMOTE)
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        for statement in [sql::schedules::FORGET_REMOTE, sql::DELETE_REMOTE] {
+            sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
+        }
         let message = format!("Remote {name} was deleted. Its backups are kept.");
         self.event(Severity::Info, "remote-deleted", &object, &message)
             .await?;

@@ -1,28 +1,43 @@
-//! Snapshot schedules: their creation and deletion, their runs, and pruning.
-//!
-//! A run starts only if its planned time is later than that of the previous run. Each batch names the cursor that
-//! it continues from, and moves it in the transaction that requests its snapshots. A command from a deposed leader
-//! therefore cannot repeat a run or a part of one.
+//! Snapshot schedules: their creation, change and deletion, their failures, and pruning.
 
-use stor_backup::Run;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
-use crate::command::{NewSnapshot, RunBatch, ScheduleRun, StoredScheduleSpec, Target};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULES};
+use crate::command::{ChangeSchedule, StoredScheduleSpec, Target};
+use crate::feature_version::{BACKUPS, SCHEDULE_CONTROLS, SCHEDULES};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::schedule::{self, MAX_SCHEDULES, Schedule};
+use crate::snapshot::MAX_GROUP_SIZE;
 use crate::{backup, load, sql};
 
-fn object(name: &str) -> Object {
+pub(super) fn object(name: &str) -> Object {
     Object::new(Kind::Schedule, name)
 }
 
-fn wrong_state(name: &str, state: impl Into<String>) -> ApplyError {
+pub(super) fn wrong_state(name: &str, state: impl Into<String>) -> ApplyError {
     let (object, state) = (object(name), state.into());
     Rejected::State { object, state }.into()
+}
+
+fn describe_times(spec: &StoredScheduleSpec) -> String {
+    if spec.paused {
+        return "is paused".to_owned();
+    }
+    format!(
+        "runs at {:?} ({})",
+        spec.cron,
+        spec.time_zone.as_deref().unwrap_or("UTC")
+    )
+}
+
+pub(super) fn group_too_large(name: &str) -> ApplyError {
+    let state = format!(
+        "matches more than the {MAX_GROUP_SIZE} volumes that a group can have; select fewer volumes, or turn the \
+         group off"
+    );
+    wrong_state(name, state)
 }
 
 impl Apply<'_> {
@@ -44,8 +59,12 @@ impl Apply<'_> {
                 "it has another remote".to_owned()
             } else if existing.spec.freeze != spec.freeze {
                 format!("its setting freeze is {}", existing.spec.freeze)
-            } else if existing.spec != *spec {
+            } else if existing.spec.retention != spec.retention {
                 "it has other retention rules".to_owned()
+            } else if existing.spec.paused && !spec.paused {
+                "it is paused".to_owned()
+            } else if existing.spec != *spec {
+                "it has other settings".to_owned()
             } else {
                 return Ok(Outcome::Unchanged);
             };
@@ -59,6 +78,7 @@ impl Apply<'_> {
             return Err(wrong_state(name, state));
         }
         self.require_target(&spec.target).await?;
+        self.require_group_fits(name, spec).await?;
         if let Some(remote) = &spec.remote
             && self
                 .require_remote(remote)
@@ -86,10 +106,77 @@ impl Apply<'_> {
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("Schedule {name} was created and runs at {:?} (UTC).", spec.cron);
+        let message = format!("Schedule {name} was created and {}.", describe_times(spec));
         self.event(Severity::Info, "schedule-created", &object, &message)
             .await?;
         Ok(Outcome::Created)
+    }
+
+    pub(super) async fn change_schedule(&mut self, change: &ChangeSchedule) -> ApplyResult {
+        let ChangeSchedule { name, spec, expect } = change;
+        let object = object(name);
+        self.require_feature_version(SCHEDULE_CONTROLS, &object)?;
+        let Some(schedule) = schedule::named(self.conn, name).await? else {
+            return Err(Rejected::NotFound { object }.into());
+        };
+        let old = &schedule.spec;
+        if old == spec {
+            return Ok(Outcome::Unchanged);
+        }
+        expect_revision(&object, Some(*expect), schedule.revision)?;
+        // A first backup would delete all snapshots that retention has kept, and another remote would strand the backups.
+        if old.remote != spec.remote
+            || (old.target == Target::Catalogue) != (spec.target == Target::Catalogue)
+        {
+            let state =
+                "cannot change its remote, or between volumes and the catalogue; create another schedule";
+            return Err(wrong_state(name, state));
+        }
+        if old.target != spec.target {
+            self.require_target(&spec.target).await?;
+        }
+        if old.target != spec.target || old.group != spec.group {
+            self.require_group_fits(name, spec).await?;
+        }
+        if old.group != spec.group && schedule.cursor.is_some() {
+            return Err(wrong_state(
+                name,
+                "is requesting the snapshots of a run; retry when they are taken",
+            ));
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        // Past times of the new expression, and those of a pause, are neither due nor missed.
+        let is_replanned = old.cron != spec.cron || old.time_zone != spec.time_zone || old.paused;
+        sqlx::query(sql::schedules::CHANGE_SCHEDULE)
+            .bind(json(spec)?)
+            .bind(integer(self.index))
+            .bind(is_replanned.then_some(self.at))
+            .bind(schedule.id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        // The new rules may keep what the old ones let expire.
+        if old.retention != spec.retention || old.time_zone != spec.time_zone {
+            self.drop_queued_prunes(schedule.id, None).await?;
+        }
+        let message = format!("Schedule {name} was changed and {}.", describe_times(spec));
+        self.event(Severity::Info, "schedule-changed", &object, &message)
+            .await?;
+        Ok(Outcome::Changed)
+    }
+
+    async fn require_group_fits(&mut self, name: &str, spec: &StoredScheduleSpec) -> ApplyResult<()> {
+        let limit = MAX_GROUP_SIZE as u64 + 1;
+        if spec.group
+            && schedule::target_volumes(self.conn, (name, &spec.target), "", limit)
+                .await?
+                .len()
+                > MAX_GROUP_SIZE
+        {
+            return Err(group_too_large(name));
+        }
+        Ok(())
     }
 
     async fn require_target(&mut self, target: &Target) -> ApplyResult<()> {
@@ -140,9 +227,13 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        if self.feature_version >= SCHEDULE_CONTROLS {
+            self.drop_queued_prunes(schedule.id, None).await?;
+        }
         for statement in [
             sql::DISOWN_SNAPSHOTS,
             sql::DELETE_SCHEDULE_FAILURES,
+            sql::schedules::DELETE_COUNTS,
             sql::DELETE_SCHEDULE,
         ] {
             sqlx::query(statement)
@@ -157,7 +248,7 @@ impl Apply<'_> {
     }
 
     /// Loads a schedule that may create and delete snapshots now.
-    async fn runnable_schedule(&mut self, id: Uuid) -> ApplyResult<Schedule> {
+    pub(super) async fn runnable_schedule(&mut self, id: Uuid) -> ApplyResult<Schedule> {
         let query = sqlx::query_as(sql::SCHEDULE).bind(id.to_string());
         let found: Option<Schedule> = query.fetch_optional(&mut *self.conn).await?;
         let schedule = found.ok_or_else(|| Rejected::NotFound {
@@ -170,174 +261,6 @@ impl Apply<'_> {
             ));
         }
         Ok(schedule)
-    }
-
-    pub(super) async fn start_schedule_run(&mut self, id: Uuid, run: &ScheduleRun) -> ApplyResult {
-        let Schedule {
-            name,
-            run: previous,
-            cursor,
-            ..
-        } = self.runnable_schedule(id).await?;
-        if previous.is_some_and(|previous| previous.planned >= run.planned) {
-            return Err(wrong_state(&name, "has already started this run or a later one"));
-        }
-        if cursor.is_some() {
-            return Err(wrong_state(&name, "has not finished its previous run"));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
-        sqlx::query(sql::START_SCHEDULE_RUN)
-            .bind(json(run)?)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        let object = object(&name);
-        if run.missed_since.is_some() {
-            let message = format!("Schedule {name} missed at least one run. Only the latest run is made.");
-            self.event(Severity::Warning, "schedule-missed", &object, &message)
-                .await?;
-        }
-        let message = format!(
-            "Schedule {name} started to take the snapshots named {}.",
-            run.snapshot_name
-        );
-        self.event(Severity::Info, "schedule-started", &object, &message)
-            .await?;
-        Ok(Outcome::Changed)
-    }
-
-    pub(super) async fn continue_schedule_run(&mut self, batch: &RunBatch) -> ApplyResult {
-        let schedule = self.runnable_schedule(batch.schedule).await?;
-        let is_next = |run: &&ScheduleRun| {
-            run.planned == batch.planned && schedule.cursor.as_ref() == Some(&batch.after)
-        };
-        let Some(run) = schedule.run.as_ref().filter(is_next) else {
-            return Err(wrong_state(&schedule.name, "is at another point of its runs"));
-        };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
-        let id = schedule.id.to_string();
-        for (volume, snapshot) in &batch.volumes {
-            let new = NewSnapshot {
-                id: *snapshot,
-                volume: volume.clone(),
-                name: run.snapshot_name.clone(),
-            };
-            match self.run_for_volume(&schedule, run.planned, new).await {
-                Ok(()) => {}
-                // One volume must not keep the others from getting their snapshots.
-                Err(ApplyError::Rejected(rejected)) => {
-                    let reason = rejected.to_string();
-                    self.record_schedule_failure((&id, &schedule.name), run.planned, volume, &reason)
-                        .await?;
-                }
-                Err(error @ ApplyError::Database(_)) => return Err(error),
-            }
-        }
-        let reached = batch.volumes.last().map_or(&batch.after, |(volume, _)| volume);
-        sqlx::query(sql::SET_SCHEDULE_CURSOR)
-            .bind((!batch.is_last).then_some(reached))
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
-        if batch.is_last && schedule.spec.target != Target::Catalogue {
-            sqlx::query(sql::DELETE_UNCOVERED_FAILURES)
-                .bind(&id)
-                .bind(run.planned)
-                .execute(&mut *self.conn)
-                .await?;
-        }
-        Ok(Outcome::Changed)
-    }
-
-    /// Requests the snapshot of one volume, and its backup if the schedule has a remote. The job gets the ID of
-    /// the snapshot. A rejection has written nothing.
-    async fn run_for_volume(
-        &mut self,
-        schedule: &Schedule,
-        planned: i64,
-        new: NewSnapshot,
-    ) -> ApplyResult<()> {
-        let Some(remote) = &schedule.spec.remote else {
-            return self.create_scheduled_snapshot(schedule, planned, new).await;
-        };
-        let run = Run {
-            schedule_id: schedule.id,
-            schedule: schedule.name.clone(),
-            planned,
-        };
-        let snapshot = new.id;
-        self.require_job_slot(remote).await?;
-        if schedule.spec.target == Target::Catalogue {
-            return self
-                .queue_catalogue_backup((snapshot.0, remote), &new.name, run)
-                .await;
-        }
-        let volume = self.source_volume(&new).await?;
-        let is_targeted = match &schedule.spec.target {
-            Target::Volume(name) => *name == volume.name,
-            Target::Class(class) => volume.spec.class.as_ref() == Some(class),
-            // A tenant sets the properties of its volumes, so a match is no decision of an operator.
-            Target::Selector(_) if self.feature_version >= BACKUP_CHECKS => false,
-            Target::Selector(terms) => terms
-                .iter()
-                .all(|(key, value)| volume.properties.get(key) == Some(value)),
-            Target::Catalogue => false,
-        };
-        if !is_targeted {
-            self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref())
-                .await?;
-        }
-        let volume = volume.row.volume;
-        self.require_earlier_run_finished((volume.0, &new.volume), schedule.id)
-            .await?;
-        self.create_scheduled_snapshot(schedule, planned, new).await?;
-        self.queue_backup((snapshot.0, remote), snapshot, Some(run), false)
-            .await
-    }
-
-    /// Requests one snapshot and records the schedule as its owner. A rejection has written nothing.
-    async fn create_scheduled_snapshot(
-        &mut self,
-        schedule: &Schedule,
-        planned: i64,
-        new: NewSnapshot,
-    ) -> ApplyResult<()> {
-        let volume = self.source_volume(&new).await?;
-        let (is_name_used, is_busy): (bool, bool) = sqlx::query_as(sql::SCHEDULED_SNAPSHOT_CONFLICTS)
-            .bind(volume.row.volume.to_string())
-            .bind(&new.name)
-            .bind(schedule.id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
-        if is_name_used || is_busy {
-            let state = if is_name_used {
-                format!(
-                    "already has a snapshot named {} that the schedule did not create",
-                    new.name
-                )
-            } else {
-                "is still creating the snapshot of an earlier run".to_owned()
-            };
-            let object = Object::new(Kind::Volume, &new.volume);
-            return Err(Rejected::State { object, state }.into());
-        }
-        let id = new.id;
-        if schedule.spec.freeze {
-            self.create_frozen_snapshots(id.0, &[new]).await?;
-        } else {
-            self.create_snapshots(id.0, &[new]).await?;
-        }
-        sqlx::query(sql::OWN_SNAPSHOT)
-            .bind(schedule.id.to_string())
-            .bind(planned)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
     }
 
     pub(super) async fn record_schedule_failure(

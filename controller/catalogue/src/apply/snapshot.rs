@@ -310,9 +310,7 @@ impl Apply<'_> {
         for snapshot in &group {
             self.set_snapshot(snapshot, SnapshotPhase::Ready, "").await?;
             let message = format!("Snapshot {} is ready.", snapshot.full_name());
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            self.event(Severity::Info, "snapshot-ready", &object, &message)
-                .await?;
+            self.snapshot_event(snapshot, "snapshot-ready", &message).await?;
             self.clear_schedule_failures(snapshot.id).await?;
         }
         Ok(())
@@ -340,7 +338,7 @@ impl Apply<'_> {
         }
         self.begin_removal(&snapshot).await?;
         let message = format!("Snapshot {} is being deleted.", snapshot.full_name());
-        self.event(Severity::Info, "snapshot-deleting", &object, &message)
+        self.snapshot_event(&snapshot, "snapshot-deleting", &message)
             .await?;
         Ok(Outcome::Changed)
     }
@@ -375,16 +373,15 @@ impl Apply<'_> {
         if let Some(snapshot) =
             found.filter(|snapshot| snapshot.phase == SnapshotPhase::Deleting && snapshot.replicas.is_empty())
         {
-            sqlx::query(sql::DELETE_SNAPSHOT)
-                .bind(snapshot.id.to_string())
-                .execute(&mut *self.conn)
-                .await?;
             let message = format!(
                 "Snapshot {} and all its replicas were deleted.",
                 snapshot.full_name()
             );
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            self.event(Severity::Info, "snapshot-deleted", &object, &message)
+            self.snapshot_event(&snapshot, "snapshot-deleted", &message)
+                .await?;
+            sqlx::query(sql::DELETE_SNAPSHOT)
+                .bind(snapshot.id.to_string())
+                .execute(&mut *self.conn)
                 .await?;
         }
         Ok(())

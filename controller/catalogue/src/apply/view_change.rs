@@ -8,7 +8,7 @@ use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, V
 
 use super::{Apply, ApplyResult, Severity};
 use crate::command::Purpose;
-use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY};
+use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY, SCHEDULE_CONTROLS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -196,6 +196,9 @@ impl Apply<'_> {
                     .attachment
                     .as_ref()
                     .is_some_and(|a| a.purpose == Purpose::Maintenance);
+                if was_maintenance && *clean && self.has_routine_engine(before).await? {
+                    return Ok(());
+                }
                 let kind = if was_maintenance {
                     "healing-ended"
                 } else {
@@ -206,7 +209,11 @@ impl Apply<'_> {
                 } else {
                     " without confirmation from its engine"
                 };
-                let message = format!("Volume {name} was detached from node {owner}{suffix}.");
+                let message = if was_maintenance && self.feature_version >= SCHEDULE_CONTROLS {
+                    format!("The maintenance of volume {name} on node {owner} ended{suffix}.")
+                } else {
+                    format!("Volume {name} was detached from node {owner}{suffix}.")
+                };
                 let severity = if *clean { Severity::Info } else { Severity::Warning };
                 self.event(severity, kind, &object, &message).await?;
             }

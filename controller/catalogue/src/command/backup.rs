@@ -24,6 +24,13 @@ pub struct StoredRemoteSpec {
     pub tenants: BTreeSet<String>,
 }
 
+impl StoredRemoteSpec {
+    /// Whether it has a proxy or virtual-hosted addressing. Release 0.2.0 would ignore both.
+    pub fn has_routing(&self) -> bool {
+        self.settings.proxy.is_some() || self.settings.virtual_hosted
+    }
+}
+
 /// A job to be created. An equal job that is unfinished takes its place.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewJob<T> {
@@ -88,6 +95,9 @@ pub struct JobEnd {
     /// The job has failed because an object in the remote is missing or corrupt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_damage: bool,
+    /// After a backup whose schedule verifies: its record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<Record>,
 }
 
 /// The arguments of [`Action::ChangeRemote`].

@@ -69,8 +69,8 @@ pub use replica::{
     ReplicasObserved, StartScrub,
 };
 pub use schedule::{
-    CreateSchedule, DeleteSchedule, PruneSnapshots, Retention, RunBatch, ScheduleRun, StartScheduleRun,
-    StoredScheduleSpec, Target,
+    ChangeSchedule, CreateSchedule, DeleteSchedule, PruneSnapshots, Retention, RunBatch, ScheduleRun,
+    StartScheduleRun, StoredScheduleSpec, Target,
 };
 pub use snapshot::{
     AdvanceFreeze, CloneSpec, CloneVolume, CreateSnapshots, DeleteSnapshot, DropSnapshotReplica, FailClone,
@@ -326,6 +326,10 @@ pub enum Action {
     RemoveReplica(RemoveReplica),
     /// Creates a snapshot schedule.
     CreateSchedule(CreateSchedule),
+    /// Changes, pauses or resumes a schedule. It keeps its snapshots and backups.
+    ChangeSchedule(ChangeSchedule),
+    /// Starts a run of a schedule on request, even if the schedule is paused.
+    RequestScheduleRun(StartScheduleRun),
     /// Deletes a snapshot schedule. Its snapshots are kept.
     DeleteSchedule(DeleteSchedule),
     /// Starts a run of a schedule.

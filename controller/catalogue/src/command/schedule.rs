@@ -10,9 +10,9 @@ use uuid::Uuid;
 use super::Action;
 
 /// The settings of a schedule. They are stored as one JSON object, so a new setting needs no migration.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoredScheduleSpec {
-    /// A cron expression of five fields, in UTC.
+    /// A cron expression of five fields, in `time_zone`.
     pub cron: String,
     /// The volumes that each run covers.
     pub target: Target,
@@ -24,6 +24,33 @@ pub struct StoredScheduleSpec {
     /// Freeze the mounted file system of each volume for its snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub freeze: bool,
+    /// The IANA time zone of the runs and of the retention periods. `None` is UTC. Only the leader interprets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// The snapshots of a run form one group.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
+    /// Every Nth backup of a volume is verified. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub verify_every: u16,
+    /// Every Nth backup of a volume is a full one. 0 means never.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub full_every: u16,
+    /// Only requested runs start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(count: &u16) -> bool {
+    *count == 0
+}
+
+impl StoredScheduleSpec {
+    /// Whether a setting needs [`crate::feature_version::SCHEDULE_CONTROLS`].
+    pub(crate) fn has_controls(&self) -> bool {
+        self.time_zone.is_some() || self.group || self.verify_every > 0 || self.full_every > 0 || self.paused
+    }
 }
 
 /// The volumes of a schedule. Each run evaluates the target again.
@@ -38,6 +65,13 @@ pub enum Target {
     Selector(BTreeMap<String, String>),
     /// The catalogue instead of volumes.
     Catalogue,
+}
+
+impl Default for Target {
+    /// A target that matches nothing.
+    fn default() -> Self {
+        Self::Volume(String::new())
+    }
 }
 
 /// Retention rules. A snapshot is kept if any rule selects it.
@@ -56,7 +90,7 @@ pub struct Retention {
 /// One run of a schedule. Times are Unix seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScheduleRun {
-    /// The time that the cron expression gave. It identifies the run.
+    /// The time that the cron expression gave, or that of the request. It identifies the run.
     pub planned: i64,
     /// The name of the run's snapshots.
     pub snapshot_name: String,
@@ -88,6 +122,17 @@ pub struct CreateSchedule {
     pub name: String,
     /// The settings.
     pub spec: StoredScheduleSpec,
+}
+
+/// The arguments of [`Action::ChangeSchedule`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangeSchedule {
+    /// Schedule name.
+    pub name: String,
+    /// The new settings.
+    pub spec: StoredScheduleSpec,
+    /// The revision from which they were derived.
+    pub expect: u64,
 }
 
 /// The arguments of [`Action::DeleteSchedule`].

@@ -21,7 +21,7 @@ fn create(id: Uuid, target: Target) -> Action {
         target,
         retention,
         remote: None,
-        freeze: false,
+        ..StoredScheduleSpec::default()
     };
     Action::CreateSchedule(CreateSchedule {
         id,

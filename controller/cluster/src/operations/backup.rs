@@ -10,7 +10,6 @@ use stor_catalogue::command::{BackupRestore, NewJob, NewSnapshot};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Outcome, Rejected, load, snapshot, tenant};
 use stor_decisions::drbd_device;
-use stor_proto::Features;
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
@@ -320,6 +319,7 @@ pub fn restore<'a>(
         let source = &record.description;
         let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
         let mut view = ctx.read_view().await?;
+        let remote = remote::require(&mut view, address.remote).await?.spec;
         let mut stored = restore::volume_spec(spec, size, None)?;
         if let Some(owner) = &source.backup.tenant {
             stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
@@ -337,10 +337,7 @@ pub fn restore<'a>(
             nodes: std::collections::BTreeSet::new(),
             format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
             restrict: &|node, observed| {
-                if observed
-                    .node(&node.name)
-                    .is_some_and(|report| !report.features.contains(Features::BACKUPS))
-                {
+                if observed.node(&node.name).is_some() && !observed.can_access(&node.name, &remote) {
                     node.excluded
                         .get_or_insert_with(|| "its satellite is too old to restore a backup".to_owned());
                 }

@@ -25,6 +25,7 @@ pub mod replicas;
 pub mod restore;
 mod restore_targets;
 pub mod resync;
+pub mod schedule;
 pub mod target;
 pub mod transfer;
 pub mod transport;

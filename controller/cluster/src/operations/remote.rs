@@ -1,5 +1,7 @@
 //! Creates and changes remotes. Storage nodes test new settings before they are stored.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use stor_api::objects::{AccessKey, RemoteChange, RemoteSpec};
 use stor_api::{name, size};
@@ -15,6 +17,8 @@ use crate::cluster::{Context, ReadView};
 
 /// The lowest rate limit. Below it, the transfer of one pack would outlast the timeouts of a job.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+/// Time limit for asking the previous endpoint, which may be gone, for the ID of its repository.
+const OLD_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An operation that also returns the warning from its test of the remote.
 type Testing<'a> = BoxFuture<'a, Result<(Done, Option<String>)>>;
@@ -55,6 +59,8 @@ pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Testing<'
                 region: request.region,
                 credentials,
                 ca_certificates: request.ca_certificates,
+                proxy: request.proxy,
+                virtual_hosted: request.virtual_hosted,
                 passphrase: request.passphrase.map(|secret| Secret(secret.0)),
                 // A repeated request must equal the stored remote.
                 repository_id: existing.and_then(|remote| remote.spec.settings.repository_id),
@@ -94,6 +100,19 @@ pub fn change<'a>(
         let mut spec = old.spec.clone();
         if let Some(key) = change.credentials {
             spec.settings.credentials = Some(credentials(key));
+        }
+        for (setting, new) in [
+            (&mut spec.settings.endpoint, change.endpoint),
+            (&mut spec.settings.region, change.region),
+            (&mut spec.settings.ca_certificates, change.ca_certificates),
+            (&mut spec.settings.proxy, change.proxy),
+        ] {
+            if let Some(new) = new {
+                *setting = (!new.is_empty()).then_some(new);
+            }
+        }
+        spec.settings.virtual_hosted = change.virtual_hosted.unwrap_or(spec.settings.virtual_hosted);
+        if spec.settings != old.spec.settings {
             spec.settings = normalize(spec.settings)?;
         }
         if change.max_bytes_per_second.is_some() {
@@ -111,13 +130,45 @@ pub fn change<'a>(
             let steps = plan(vec![format!("change remote {name}")]);
             return Ok((preview(&mut view, &action(spec), steps).await?, None));
         }
+        view.check(&action(spec.clone())).await??;
         drop(view);
         let mut warning = None;
+        if spec.settings.endpoint != old.spec.settings.endpoint {
+            warning = require_same_repository(ctx, &old.spec, &mut spec).await?;
+        }
         if spec.settings != old.spec.settings {
-            warning = remote_request::test(ctx, &mut spec, Operation::Open).await?;
+            let tested = remote_request::test(ctx, &mut spec, Operation::Open).await?;
+            warning = warning
+                .into_iter()
+                .chain(tested)
+                .reduce(|first, second| format!("{first}; {second}"));
         }
         Ok((Done::Applied(ctx.propose(action(spec)).await??), warning))
     })
+}
+
+/// Checks that a new endpoint has the repository of the old one. Returns a warning if that cannot be known.
+async fn require_same_repository(
+    ctx: &Context,
+    old: &StoredRemoteSpec,
+    new: &mut StoredRemoteSpec,
+) -> Result<Option<String>> {
+    // Release 0.2.0 stored no ID.
+    if old.settings.repository_id.is_none() {
+        let asked = tokio::time::timeout(OLD_ENDPOINT_TIMEOUT, remote_request::repository_id(ctx, old));
+        new.settings.repository_id = asked.await.ok().and_then(Result::ok).flatten();
+    }
+    // A node that reports an ID has also compared it.
+    if remote_request::repository_id(ctx, new).await?.is_none() {
+        return Err(OperationError::Remote(Explanation::boxed(
+            format!("cannot change the endpoint of remote {}", new.name),
+            "The satellites are too old to check that it has the same repository.",
+            "upgrade the satellites",
+        )));
+    }
+    let warning =
+        "the old endpoint did not identify its repository; check that storctl backup list shows your backups";
+    Ok(new.settings.repository_id.is_none().then(|| warning.to_owned()))
 }
 
 fn credentials(key: AccessKey) -> Credentials {

@@ -68,6 +68,19 @@ pub(super) async fn test(
     Ok(found)
 }
 
+/// Asks for the ID of the repository that the settings lead to. `None` if no satellite is new enough to tell.
+pub(super) async fn repository_id(ctx: &Context, remote: &StoredRemoteSpec) -> Result<Option<Uuid>> {
+    let started = Instant::now();
+    let (first, others) = nodes(ctx, remote, started).await?;
+    for node in [first].iter().chain(&others).take(MAX_TESTING_NODES) {
+        let reply = ask(ctx, node, remote, &Operation::Open, started).await?;
+        if reply.repository_id.is_some() {
+            return Ok(reply.repository_id);
+        }
+    }
+    Ok(None)
+}
+
 fn warning(node: &str, reply: Reply) -> Option<String> {
     if reply.repository_id.is_none() {
         return Some(format!(
@@ -88,7 +101,7 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
         let mut view = cluster.read_view().await?;
         let mut nodes = load::nodes(view.rows()).await?;
         let observed = view.end();
-        nodes.retain(|node| node.kind == NodeKind::Storage && observed.runs_backups(&node.name));
+        nodes.retain(|node| node.kind == NodeKind::Storage && observed.can_access(&node.name, remote));
         let mut names: Vec<String> = nodes.into_iter().map(|node| node.name).collect();
         let offset = usize::from(Uuid::new_v4().as_fields().1).checked_rem(names.len());
         names.rotate_left(offset.unwrap_or(0));

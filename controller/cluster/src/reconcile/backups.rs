@@ -10,7 +10,7 @@ use stor_api::objects::CATALOGUE_VOLUME;
 use stor_backup::BackupName;
 use stor_backup::job::{Deletion, OwnedBackup, Summary, Task as JobTask};
 use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{AssignBackupJob, JobEnd, JobResult, NewJob, NodeKind};
+use stor_catalogue::command::{AssignBackupJob, JobEnd, JobResult, NewJob, NodeKind, StoredRemoteSpec};
 use stor_catalogue::row::ReplicaPhase;
 use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
 use stor_catalogue::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
@@ -212,7 +212,8 @@ impl Dispatcher {
             .node(node)
             .and_then(|report| report.backup_jobs.get(&job.id))
         else {
-            let is_downgraded = observed.node(node).is_some() && !observed.runs_backups(node);
+            let remote = remote_of(conn, job).await?;
+            let is_downgraded = observed.node(node).is_some() && !observed.can_access(node, &remote);
             return Ok((is_downgraded || observed.silence(node) >= REASSIGN_AFTER).then(|| assign(job, None)));
         };
         let result = match status.state() {
@@ -255,13 +256,14 @@ impl Dispatcher {
             Ok(Some(nodes)) => nodes,
             other => return Ok(other.map(|_| None)),
         };
+        let remote = remote_of(conn, job).await?;
         let failed = self.failed_on.get(&job.id);
         nodes.retain(|node| failed.is_none_or(|failed| !failed.contains_key(node)));
         let may_return =
             |node: &String| observed.node(node).is_none() && observed.silence(node) < NODE_TIMEOUT;
         if !nodes
             .iter()
-            .any(|node| observed.runs_backups(node) || may_return(node))
+            .any(|node| observed.can_access(node, &remote) || may_return(node))
         {
             return Ok(Err(Failure::Final(
                 match failed.and_then(BTreeMap::last_key_value) {
@@ -272,9 +274,15 @@ impl Dispatcher {
             )));
         }
         let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
-        nodes.retain(|node| observed.runs_backups(node) && load(node) < MAX_JOBS_PER_NODE);
+        nodes.retain(|node| observed.can_access(node, &remote) && load(node) < MAX_JOBS_PER_NODE);
         Ok(Ok(nodes.into_iter().min_by_key(load)))
     }
+}
+
+/// A remote cannot be deleted while it has unfinished jobs.
+async fn remote_of(conn: &mut SqliteConnection, job: &Job) -> sqlx::Result<StoredRemoteSpec> {
+    let remote = backup::remote(conn, &job.remote).await?;
+    Ok(remote.ok_or(sqlx::Error::RowNotFound)?.spec)
 }
 
 /// The nodes that have what a job needs. Returns `None` while its snapshot is being created, or the reason why
@@ -328,6 +336,7 @@ async fn restore_obstacle(
     else {
         return Ok(None);
     };
+    let remote = remote_of(conn, job).await?;
     let obstacles = volume.row.in_sync().filter_map(|id| {
         volume
             .locations
@@ -336,6 +345,10 @@ async fn restore_obstacle(
         let node = &volume.row.replicas.get(&id)?.node;
         if observed.silence(node) >= NODE_TIMEOUT {
             return Some((format!("node {node} is offline"), true));
+        }
+        if observed.runs_backups(node) && !observed.can_access(node, &remote) {
+            let reason = format!("the satellite of node {node} is too old for the remote's settings");
+            return Some((reason, false));
         }
         let status = observed.node(node)?.backup_jobs.get(&job.id)?;
         if matches!(
@@ -370,6 +383,13 @@ async fn finish(
 ) -> sqlx::Result<Action> {
     let discard = matches!(result, Err(Failure::Damage(_) | Failure::Final(_)));
     let found_damage = matches!(result, Err(Failure::Damage(_)));
+    let mut record = None;
+    if let (Ok(summary), Some(run)) = (&result, job.task.run())
+        && let Some(schedule) = schedule::named(conn, &run.schedule).await?
+        && schedule.spec.verify_every > 0
+    {
+        record.clone_from(&summary.record);
+    }
     let (result, prune) = match result {
         Ok(summary) => {
             let result = JobResult {
@@ -390,6 +410,7 @@ async fn finish(
         prune,
         discard,
         found_damage,
+        record,
     })))
 }
 
@@ -425,10 +446,7 @@ async fn prune(
                 Content::Good
             },
         };
-        expired(
-            &owned.iter().map(member).collect::<Vec<_>>(),
-            schedule.spec.retention,
-        )
+        expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec)
     });
     let has_expired = |id| verdicts.iter().all(|expired| expired.contains(&SnapshotId(id)));
     owned.retain(|backup| has_expired(backup.snapshot_id) && backup.name != new.backup.name);

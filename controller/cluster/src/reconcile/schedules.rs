@@ -8,8 +8,9 @@ use jiff::Timestamp;
 use sqlx::SqliteConnection;
 use stor_catalogue::command::{PruneSnapshots, RunBatch, StartScheduleRun};
 use stor_catalogue::schedule::{self, Schedule};
+use stor_catalogue::snapshot::MAX_GROUP_SIZE;
 use stor_catalogue::{Action, load};
-use stor_decisions::schedule::{due_run, expired};
+use stor_decisions::schedule::{due_run, expired, yields_to_previous_run};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
@@ -58,22 +59,24 @@ pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx:
     if schedules.is_empty() || load::must_retain(conn).await? {
         return Ok(Vec::new());
     }
-    let start = |one: &Schedule| {
-        due_run(one, now).map(|run| {
-            Action::StartScheduleRun(StartScheduleRun {
+    let mut actions = Vec::new();
+    for one in &schedules {
+        if let Some(run) = due_run(one, now)
+            && !(yields_to_previous_run(one, now) && schedule::is_running(conn, one).await?)
+        {
+            actions.push(Action::StartScheduleRun(StartScheduleRun {
                 schedule: one.id,
                 run,
-            })
-        })
-    };
-    let mut actions: Vec<Action> = schedules.iter().filter_map(start).collect();
+            }));
+        }
+    }
     actions.extend(batches(conn, &schedules, now).await?);
     for (id, after) in schedule::prune_pending(conn, MAX_PRUNES_PER_PASS).await? {
         if let Some(owner) = schedules.iter().find(|one| one.id == id) {
             // With a remote, retention applies to the backups, and the end of each backup deletes snapshots.
             let expired = match owner.spec.remote {
                 Some(_) => Vec::new(),
-                None => expired(&schedule::series_of(conn, after).await?, owner.spec.retention),
+                None => expired(&schedule::series_of(conn, after).await?, &owner.spec),
             };
             actions.push(Action::PruneSnapshots(PruneSnapshots {
                 schedule: id,
@@ -103,6 +106,8 @@ async fn batches(
         return Ok(Vec::new());
     };
     unfinished.rotate_left(first);
+    // A group needs all its slots at once, and would never get them while other runs take each free one.
+    unfinished.sort_by_key(|(one, ..)| !one.spec.group);
     let (not_taken, not_ready) = schedule::count_in_flight(conn).await?;
     let mut free = MAX_IN_FLIGHT
         .saturating_sub(not_taken)
@@ -112,13 +117,23 @@ async fn batches(
         if free == 0 {
             break;
         }
+        let limit = if one.spec.group {
+            MAX_GROUP_SIZE as u64
+        } else {
+            free
+        };
         let mut names =
-            schedule::target_volumes(conn, (&one.name, &one.spec.target), after, free + 1).await?;
-        let is_last = names.len() as u64 <= free;
+            schedule::target_volumes(conn, (&one.name, &one.spec.target), after, limit + 1).await?;
+        let fits = names.len() as u64 <= free;
+        // A group that exceeds the free slots is taken alone.
+        if one.spec.group && !fits && (not_taken > 0 || !actions.is_empty()) {
+            break;
+        }
+        let is_last = fits || one.spec.group;
         if !is_last {
             names.pop();
         }
-        free -= names.len() as u64;
+        free = free.saturating_sub(names.len() as u64);
         actions.push(Action::ContinueScheduleRun(RunBatch {
             schedule: one.id,
             planned: run.planned,

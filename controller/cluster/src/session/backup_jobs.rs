@@ -4,19 +4,28 @@
 use sqlx::SqliteConnection;
 use stor_backup::job::Assignment;
 use stor_catalogue::backup;
+use stor_proto::Features;
 use stor_proto::satellite::BackupJobs;
 
 /// Maximum number of restores that a node runs at a time. They do not count against its other jobs.
 const MAX_RESTORES_PER_NODE: u64 = 4;
 
 /// Loads the jobs that a node must run now.
-pub(super) async fn load(conn: &mut SqliteConnection, node: &str) -> Result<BackupJobs, sqlx::Error> {
+pub(super) async fn load(
+    conn: &mut SqliteConnection,
+    node: &str,
+    features: Features,
+) -> Result<BackupJobs, sqlx::Error> {
     let mut jobs = Vec::new();
     for job in backup::jobs_on(conn, node, MAX_RESTORES_PER_NODE).await? {
         // A remote cannot be deleted while it has unfinished jobs.
         let remote = backup::remote(conn, &job.remote)
             .await?
             .ok_or(sqlx::Error::RowNotFound)?;
+        // The remote has changed since the assignment, and this satellite would bypass its proxy.
+        if remote.spec.has_routing() && !features.contains(Features::MIRRORS) {
+            continue;
+        }
         let assignment = Assignment {
             id: job.id,
             remote: job.remote,

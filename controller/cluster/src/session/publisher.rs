@@ -29,6 +29,7 @@ pub(super) struct Publisher<'a> {
     key: &'a KeyId,
     out: &'a Outgoing,
     runs_backups: bool,
+    features: Features,
     desired: DesiredUpdates,
     /// The backup jobs that were sent last.
     sent_jobs: Option<BackupJobs>,
@@ -48,6 +49,7 @@ impl<'a> Publisher<'a> {
             node: session.node,
             key,
             out: session.out,
+            features: session.features,
             runs_backups: session.features.contains(Features::BACKUPS) && !session.is_tenant_node,
             desired: DesiredUpdates::new(session.features, session.cluster.policy.plain_data),
             sent_jobs: None,
@@ -132,7 +134,9 @@ impl<'a> Publisher<'a> {
             Update::NodeDeleted => return Err(Status::not_found(format!("node {} was deleted", self.node))),
         };
         if self.runs_backups {
-            let jobs = backup_jobs::load(view.rows(), self.node).await.map_err(failed)?;
+            let jobs = backup_jobs::load(view.rows(), self.node, self.features)
+                .await
+                .map_err(failed)?;
             if self.sent_jobs.as_ref() != Some(&jobs) {
                 messages.push(from_controller::Kind::BackupJobs(jobs.clone()));
                 self.sent_jobs = Some(jobs);

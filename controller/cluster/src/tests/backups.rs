@@ -18,6 +18,8 @@ use super::*;
 use crate::reconcile::backups::Dispatcher;
 use crate::samples::at;
 
+mod scheduled;
+
 const JOB: Uuid = Uuid::from_u128(77);
 
 async fn with_remote(mut c: Catalogue) -> Catalogue {
@@ -331,7 +333,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
             ..Retention::default()
         },
         remote: Some("r".into()),
-        freeze: false,
+        ..StoredScheduleSpec::default()
     };
     let join = Action::SetVolumeProperties(SetVolumeProperties {
         name: "v1".into(),
@@ -363,6 +365,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
                 snapshot_id: new.id,
                 planned: new.task.run().unwrap().planned,
                 is_damaged: false,
+                volume: None,
             });
         } else {
             assert_eq!(
@@ -416,7 +419,7 @@ async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
             ..Retention::default()
         },
         remote: Some("r".into()),
-        freeze: false,
+        ..StoredScheduleSpec::default()
     };
     c.run(Action::CreateSchedule(CreateSchedule {
         id: JOB,
@@ -431,6 +434,7 @@ async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
         snapshot_id: Uuid::from_u128(day.into()),
         planned: day.into(),
         is_damaged: day == 4,
+        volume: None,
     });
     let summary = Summary {
         owned: owned.collect(),

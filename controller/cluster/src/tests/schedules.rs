@@ -16,7 +16,7 @@ async fn create(c: &mut Catalogue, target: Target) {
         target,
         retention,
         remote: None,
-        freeze: false,
+        ..StoredScheduleSpec::default()
     };
     let (id, name) = (uuid::Uuid::nil(), "nightly".into());
     c.run(Action::CreateSchedule(CreateSchedule { id, name, spec }))

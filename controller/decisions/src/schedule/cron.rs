@@ -1,4 +1,8 @@
-//! Cron expressions of five fields, evaluated in UTC by `croner`.
+//! Cron expressions of five fields, evaluated in a time zone.
+//!
+//! `croner` finds the matching clock readings, and this module maps them to instants. A reading that a change of
+//! the clocks skips runs at that change, and a repeated one runs the first time. Where the expression also matches
+//! an hour earlier and an hour later, it follows the clock instead, and so keeps its interval.
 
 use std::cmp::Ordering;
 
@@ -6,7 +10,8 @@ use croner::errors::CronError;
 use croner::parser::{CronParser, Seconds, Year};
 use croner::{CivilDate, CivilDateTime, CivilTime, CronDateTime, Resolution, Weekday};
 use jiff::Timestamp;
-use jiff::tz::Offset;
+use jiff::tz::{Offset, TimeZone};
+use stor_catalogue::command::StoredScheduleSpec;
 use stor_input::text::printable;
 use thiserror::Error;
 
@@ -20,10 +25,13 @@ pub struct InvalidCron(String);
 
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
-pub struct Cron(croner::Cron);
+pub struct Cron {
+    pattern: croner::Cron,
+    zone: TimeZone,
+}
 
 impl Cron {
-    /// Parses `MINUTE HOUR DAY MONTH WEEKDAY`, or a shorthand such as `@daily`.
+    /// Parses `MINUTE HOUR DAY MONTH WEEKDAY`, or a shorthand such as `@daily`, in UTC.
     pub fn parse(text: &str) -> Result<Self, InvalidCron> {
         if text.len() > MAX_LENGTH || !text.is_ascii() {
             return Err(InvalidCron(format!(
@@ -41,18 +49,85 @@ impl Cron {
             .year(Year::Disallowed)
             .build();
         let invalid = |error: CronError| InvalidCron(format!("{text:?}: {}", printable(&error.to_string())));
-        parser.parse(text).map(Self).map_err(invalid)
+        let pattern = parser.parse(text).map_err(invalid)?;
+        Ok(Self {
+            pattern,
+            zone: TimeZone::UTC,
+        })
+    }
+
+    /// The times of a schedule, in its time zone.
+    pub fn of(spec: &StoredScheduleSpec) -> Result<Self, InvalidCron> {
+        let zone = super::zone::of(spec).map_err(|error| InvalidCron(error.to_string()))?;
+        Ok(Self {
+            zone,
+            ..Self::parse(&spec.cron)?
+        })
     }
 
     /// The first matching time after `time`. `None` for a date that does not exist, such as 30 February.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        Some(self.0.find_next_occurrence(&Utc::of(time)?, false).ok()?.0)
+        let offset_at = |second| Some(i64::from(self.zone.to_offset(instant(second)?).seconds()));
+        let mut from = time.as_second() + 1;
+        loop {
+            let (before, offset) = (offset_at(from - 1)?, offset_at(from)?);
+            if before < offset {
+                let skipped = self.first_reading(from + before)?;
+                if skipped < from + offset && !self.is_hourly_around(skipped) {
+                    return instant(from);
+                }
+            }
+            let reading = self.first_reading(from + offset)?;
+            let found = instant(reading - offset)?;
+            let change = self
+                .zone
+                .following(instant(from)?)
+                .next()
+                .map(|change| change.timestamp());
+            if let Some(change) = change.filter(|change| *change <= found) {
+                from = change.as_second();
+                continue;
+            }
+            let first = self
+                .zone
+                .to_ambiguous_timestamp(self.zone.to_datetime(found))
+                .earlier()
+                .ok()?;
+            if first == found || self.is_hourly_around(reading) {
+                return Some(found);
+            }
+            from = found.as_second() + 1;
+        }
     }
 
-    /// The last matching time that is not after `time`.
+    /// The last matching time that is not after `time`. It bisects [`Self::next_after`], so the two always agree.
     pub fn latest_until(&self, time: Timestamp) -> Option<Timestamp> {
-        Some(self.0.find_previous_occurrence(&Utc::of(time)?, true).ok()?.0)
+        let (mut low, mut high, mut latest) = (0, time.as_second(), None);
+        while low < high {
+            let middle = i64::midpoint(low, high);
+            match self.next_after(instant(middle)?).filter(|next| *next <= time) {
+                Some(next) => (low, latest) = (next.as_second(), Some(next)),
+                None => high = middle,
+            }
+        }
+        latest
     }
+
+    /// The first matching clock reading at or after `from`. A reading is in Unix seconds, as if the zone were UTC.
+    fn first_reading(&self, from: i64) -> Option<i64> {
+        let found = self.pattern.find_next_occurrence(&Utc(instant(from)?), true);
+        Some(found.ok()?.0.as_second())
+    }
+
+    fn is_hourly_around(&self, reading: i64) -> bool {
+        [reading - 3600, reading + 3600]
+            .into_iter()
+            .all(|other| self.first_reading(other) == Some(other))
+    }
+}
+
+fn instant(second: i64) -> Option<Timestamp> {
+    Timestamp::from_second(second).ok()
 }
 
 /// A whole second in UTC. The `jiff` feature of `croner` is for another major version of `jiff`.
@@ -60,10 +135,6 @@ impl Cron {
 struct Utc(Timestamp);
 
 impl Utc {
-    fn of(time: Timestamp) -> Option<Self> {
-        Timestamp::from_second(time.as_second()).ok().map(Self)
-    }
-
     fn from_civil(civil: CivilDateTime) -> Option<Self> {
         let part = |value: u32| i8::try_from(value).ok();
         let date = jiff::civil::Date::new(
@@ -148,6 +219,45 @@ mod tests {
         assert_eq!(Cron::parse("0 0 30 2 *").unwrap().next_after(now), None);
     }
 
+    fn zoned(cron: &str, zone: &str) -> Result<Cron, InvalidCron> {
+        Cron::of(&StoredScheduleSpec {
+            cron: cron.into(),
+            time_zone: Some(zone.into()),
+            ..StoredScheduleSpec::default()
+        })
+    }
+
+    #[test]
+    fn clock_changes_neither_drop_nor_repeat_a_run() {
+        // At 01:00 UTC, Vienna skips or repeats the hour from 02:00.
+        let spring = ("Europe/Vienna", "2026-03-29T00:10");
+        let autumn = ("Europe/Vienna", "2026-10-24T23:50");
+        let half_hour = ("Australia/Lord_Howe", "2026-10-03T00:00");
+        let midnight = ("America/Santiago", "2026-09-05T00:00");
+        for ((zone, start), text, expected) in [
+            (spring, "30 2 * * *", "29/01:00 30/00:30"),
+            (spring, "*/20 2 * * *", "29/01:00 30/00:00"),
+            (spring, "0 2,3 * * *", "29/01:00 30/00:00"),
+            (spring, "30 * * * *", "29/00:30 29/01:30 29/02:30"),
+            (autumn, "30 2 * * *", "25/00:30 26/01:30"),
+            (autumn, "0 */2 * * *", "25/00:00 25/03:00"),
+            (
+                autumn,
+                "*/30 0-6 * * *",
+                "25/00:00 25/00:30 25/01:00 25/01:30 25/02:00",
+            ),
+            (half_hour, "15 2 * * *", "03/15:30 04/15:15"),
+            (midnight, "@daily", "05/04:00 06/04:00 07/03:00"),
+        ] {
+            let (cron, mut now) = (zoned(text, zone).unwrap(), at(start));
+            for expected in expected.split(' ') {
+                now = cron.next_after(now).unwrap();
+                assert_eq!(now.strftime("%d/%H:%M").to_string(), expected, "{text} {start}");
+                assert_eq!(cron.latest_until(now), Some(now));
+            }
+        }
+    }
+
     #[test]
     fn invalid_expressions_are_rejected() {
         for text in [
@@ -171,9 +281,10 @@ mod tests {
         fn any_input_is_rejected_or_searches_agree(
             text in r"((\*|[1-7]|[1-3]-[4-7]|\*/[1-9]) ){5}|(\* ){2}([0-9*/,#LW?+-]{1,4} ){3}|\PC{0,40}",
             second in 1_700_000_000..2_000_000_000_i64,
+            zone in "UTC|Europe/Vienna|Australia/Lord_Howe|America/Santiago",
         ) {
             let now = Timestamp::from_second(second).unwrap();
-            if let Ok(cron) = Cron::parse(&text) && let Some(next) = cron.next_after(now) {
+            if let Ok(cron) = zoned(&text, &zone) && let Some(next) = cron.next_after(now) {
                 let latest = cron.latest_until(now).unwrap();
                 prop_assert!(latest <= now && now < next && next.as_second() % 60 == 0);
                 prop_assert_eq!(cron.next_after(latest), Some(next));

@@ -3,36 +3,83 @@
 
 mod cron;
 mod retention;
+mod zone;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use stor_catalogue::command::ScheduleRun;
 use stor_catalogue::schedule::Schedule;
 
 pub use cron::{Cron, InvalidCron};
 pub use retention::expired;
+pub use zone::{UnknownTimeZone, time_zone};
 
 /// Maximum length of a schedule's name. The name of each of its snapshots adds `-YYYYMMDD-HHMM`.
 pub const MAX_NAME: usize = stor_api::name::MAX_NAME - "-YYYYMMDD-HHMM".len();
 
+/// How long a run that is due waits for a requested one. A longer delay would count as a missed run.
+const MAX_WAIT_FOR_REQUESTED_RUN: SignedDuration = SignedDuration::from_mins(4);
+
 /// The planned time of the first run that has not started. It is in the past while that run is due.
 pub fn next_run(schedule: &Schedule) -> Option<Timestamp> {
+    if schedule.spec.paused {
+        return None;
+    }
     let since = match &schedule.run {
         Some(run) => Timestamp::from_second(run.planned).ok()?,
         None => schedule.created.parse().ok()?,
     };
-    Cron::parse(&schedule.spec.cron).ok()?.next_after(since)
+    let replanned = schedule.replanned.as_ref().and_then(|time| time.parse().ok());
+    Cron::of(&schedule.spec)
+        .ok()?
+        .next_after(since.max(replanned.unwrap_or(since)))
 }
 
 /// The run to start at `now`. If several are due, it is the latest. A run that has volumes left is finished
 /// first, because the volumes at the end of the list would otherwise never get a snapshot.
 pub fn due_run(schedule: &Schedule, now: Timestamp) -> Option<ScheduleRun> {
     let first = next_run(schedule).filter(|first| *first <= now && schedule.cursor.is_none())?;
-    let latest = Cron::parse(&schedule.spec.cron).ok()?.latest_until(now)?;
+    let latest = Cron::of(&schedule.spec).ok()?.latest_until(now)?;
     Some(ScheduleRun {
         planned: latest.as_second(),
-        snapshot_name: format!("{}-{}", schedule.name, latest.strftime("%Y%m%d-%H%M")),
+        snapshot_name: planned_name(schedule, latest),
         missed_since: (first < latest).then(|| first.as_second()),
     })
+}
+
+/// Names use UTC, because a local time can repeat.
+fn planned_name(schedule: &Schedule, time: Timestamp) -> String {
+    format!("{}-{}", schedule.name, time.strftime("%Y%m%d-%H%M"))
+}
+
+/// The run that a user requests at `now`. Its name has seconds, so it differs from that of every other run.
+pub fn requested_run(schedule: &Schedule, now: Timestamp) -> ScheduleRun {
+    let earliest = schedule
+        .run
+        .as_ref()
+        .and_then(|run| Timestamp::from_second(run.planned + 1).ok());
+    let time = now.max(earliest.unwrap_or(now));
+    // The longest names leave no room for the century.
+    let format = if schedule.name.len() + 2 > MAX_NAME {
+        "%y%m%d-%H%M%S"
+    } else {
+        "%Y%m%d-%H%M%S"
+    };
+    ScheduleRun {
+        planned: time.as_second(),
+        snapshot_name: format!("{}-{}", schedule.name, time.strftime(format)),
+        missed_since: None,
+    }
+}
+
+/// Whether the run that is due lets the previous one finish first. A request shortly before the planned time would
+/// otherwise make it fail.
+pub fn yields_to_previous_run(schedule: &Schedule, now: Timestamp) -> bool {
+    let was_requested = |run: &ScheduleRun| {
+        Timestamp::from_second(run.planned)
+            .is_ok_and(|time| run.snapshot_name != planned_name(schedule, time))
+    };
+    schedule.run.as_ref().is_some_and(was_requested)
+        && next_run(schedule).is_some_and(|due| now.duration_since(due) < MAX_WAIT_FOR_REQUESTED_RUN)
 }
 
 #[cfg(test)]
@@ -52,12 +99,13 @@ pub(crate) mod tests {
                 target: Target::Volume("v1".into()),
                 retention: Retention::default(),
                 remote: None,
-                freeze: false,
+                ..StoredScheduleSpec::default()
             },
             created: "2026-03-01T12:00:00.250Z".into(),
             revision: 1,
             run: None,
             cursor: None,
+            replanned: None,
         }
     }
 
@@ -76,6 +124,24 @@ pub(crate) mod tests {
         for now in ["2026-03-02T02:00:00", "2026-03-03T01:59:59", "2026-03-01T03:00"] {
             assert_eq!(due_run(&schedule, at(now)), None, "{now}");
         }
+    }
+
+    #[test]
+    fn requested_runs_have_distinct_names_that_fit() {
+        let (mut schedule, now) = (nightly(), at("2026-03-02T01:59:10.5"));
+        for expected in ["nightly-20260302-015910", "nightly-20260302-015911"] {
+            let run = requested_run(&schedule, now);
+            assert_eq!(run.snapshot_name, expected);
+            schedule.run = Some(run);
+        }
+        assert_eq!(next_run(&schedule), Some(at("2026-03-02T02:00")));
+        assert!(yields_to_previous_run(&schedule, at("2026-03-02T02:03")));
+        assert!(!yields_to_previous_run(&schedule, at("2026-03-02T02:04")));
+        schedule.name = "n".repeat(MAX_NAME);
+        assert_eq!(
+            requested_run(&schedule, now).snapshot_name.len(),
+            stor_api::name::MAX_NAME
+        );
     }
 
     #[test]

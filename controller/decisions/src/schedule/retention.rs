@@ -1,4 +1,4 @@
-//! Retention by count and by calendar period.
+//! Retention by count and by calendar period in the schedule's time zone.
 //!
 //! The rules count only good snapshots, and only periods that have one. They do not use the current time, so
 //! neither a series of failed runs nor a wrong clock makes a snapshot expire.
@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
-use jiff::tz::Offset;
-use stor_catalogue::command::Retention;
+use stor_catalogue::command::StoredScheduleSpec;
 use stor_catalogue::schedule::{Content, OwnedSnapshot};
 use stor_replication::ids::SnapshotId;
 
@@ -16,7 +15,12 @@ use stor_replication::ids::SnapshotId;
 type Period = fn(Date) -> (i16, i16);
 
 /// The snapshots of one volume that no rule keeps. `series` is ordered newest first.
-pub fn expired(series: &[OwnedSnapshot], retention: Retention) -> Vec<SnapshotId> {
+pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<SnapshotId> {
+    // Only a newer release can have stored an unknown zone. Its periods are unknown too.
+    let Ok(zone) = super::zone::of(spec) else {
+        return Vec::new();
+    };
+    let retention = spec.retention;
     let good = || series.iter().filter(|snapshot| snapshot.content == Content::Good);
     let mut kept: BTreeSet<SnapshotId> = good()
         .take(retention.last.into())
@@ -33,7 +37,7 @@ pub fn expired(series: &[OwnedSnapshot], retention: Retention) -> Vec<SnapshotId
         let mut seen = BTreeSet::new();
         let newest_of_period = good().filter(|snapshot| {
             let time = Timestamp::from_second(snapshot.planned).ok();
-            seen.insert(time.map(|time| period(Offset::UTC.to_datetime(time).date())))
+            seen.insert(time.map(|time| period(zone.to_datetime(time).date())))
         });
         kept.extend(newest_of_period.take(count.into()).map(|snapshot| snapshot.id));
     }
@@ -48,6 +52,8 @@ pub fn expired(series: &[OwnedSnapshot], retention: Retention) -> Vec<SnapshotId
 
 #[cfg(test)]
 mod tests {
+    use stor_catalogue::command::Retention;
+
     use super::*;
     use crate::samples::at;
 
@@ -56,17 +62,21 @@ mod tests {
         OwnedSnapshot { id, planned, content }
     }
 
-    fn rules(last: u16, daily: u16, weekly: u16, monthly: u16) -> Retention {
-        Retention {
+    fn rules(last: u16, daily: u16, weekly: u16, monthly: u16) -> StoredScheduleSpec {
+        let retention = Retention {
             last,
             daily,
             weekly,
             monthly,
+        };
+        StoredScheduleSpec {
+            retention,
+            ..StoredScheduleSpec::default()
         }
     }
 
     /// Runs twice a day until Tuesday 5 January 2027, prunes after each run, and returns what remains.
-    fn remaining(retention: Retention) -> String {
+    fn remaining(retention: &StoredScheduleSpec) -> String {
         let mut series = Vec::new();
         for planned in
             (at("2026-09-01T02:00").as_second()..=at("2027-01-05T14:00").as_second()).step_by(12 * 3600)
@@ -95,8 +105,18 @@ mod tests {
             (rules(2, 2, 2, 2), "01-05/14 01-05/02 01-04/14 01-03/14 12-31/14"),
             (rules(0, 0, 0, 0), "01-05/14"),
         ] {
-            assert_eq!(remaining(retention), expected, "{retention:?}");
+            assert_eq!(remaining(&retention), expected, "{retention:?}");
         }
+    }
+
+    #[test]
+    fn days_end_at_local_midnight() {
+        let mut spec = rules(0, 3, 0, 0);
+        spec.time_zone = crate::schedule::time_zone("america/new_york").unwrap();
+        assert_eq!(spec.time_zone.as_deref(), Some("America/New_York"));
+        assert_eq!(remaining(&spec), "01-05/14 01-05/02 01-04/02");
+        spec.time_zone = Some("Mars/Olympus".into());
+        assert!(remaining(&spec).ends_with("09-01/14 09-01/02"));
     }
 
     #[test]
@@ -119,7 +139,7 @@ mod tests {
                 .map(|at: &usize| series.get(*at).unwrap().id)
                 .collect();
             for retention in [rules(2, 0, 0, 0), rules(0, 2, 0, 0)] {
-                assert_eq!(expired(&series, retention), expected, "{contents:?}");
+                assert_eq!(expired(&series, &retention), expected, "{contents:?}");
             }
         }
     }

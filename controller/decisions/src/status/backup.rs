@@ -24,6 +24,7 @@ pub fn remote(row: &row::Remote, tenant: Option<&str>) -> Remote {
     remote.url = Some(settings.url.clone());
     remote.endpoint.clone_from(&settings.endpoint);
     remote.region.clone_from(&settings.region);
+    (remote.proxy, remote.virtual_hosted) = (settings.public_proxy(), settings.virtual_hosted);
     remote.instance_credentials = settings.credentials == Some(Credentials::Instance);
     remote.tenants = row.spec.tenants.iter().cloned().collect();
     remote

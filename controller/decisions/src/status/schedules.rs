@@ -1,4 +1,4 @@
-//! The API object of a snapshot schedule, and the health checks for failed and missed runs.
+//! The API object of a snapshot schedule, and the health checks for failed, missed and empty runs.
 
 use jiff::{SignedDuration, Timestamp};
 use stor_api::objects::{Check, Schedule, ScheduleFailure, ScheduleState, Severity};
@@ -28,6 +28,9 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
     }
     schedule.remote.clone_from(&row.spec.remote);
     schedule.freeze = row.spec.freeze;
+    schedule.time_zone.clone_from(&row.spec.time_zone);
+    (schedule.group, schedule.paused) = (row.spec.group, row.spec.paused);
+    (schedule.verify_every, schedule.full_every) = (row.spec.verify_every, row.spec.full_every);
     let retention = row.spec.retention;
     (schedule.keep, schedule.keep_daily) = (retention.last, retention.daily);
     (schedule.keep_weekly, schedule.keep_monthly) = (retention.weekly, retention.monthly);
@@ -46,6 +49,8 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
         ScheduleState::Missed
     } else if row.cursor.is_some() {
         ScheduleState::Running
+    } else if row.spec.paused {
+        ScheduleState::Paused
     } else {
         ScheduleState::Ready
     };
@@ -56,6 +61,9 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
 
 /// Describes the runs that were skipped or are overdue.
 fn missed(row: &row::Schedule, next: Option<Timestamp>, now: Timestamp) -> Option<String> {
+    if row.spec.paused {
+        return None;
+    }
     let Some(next) = next else {
         return Some("its cron expression gives no further run".to_owned());
     };
@@ -113,6 +121,13 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                 ),
             );
         }
+        if schedule.state == ScheduleState::Empty {
+            warn(
+                "SCHEDULE_EMPTY",
+                format!("schedule {name} matches no volume ({})", schedule.target),
+                &format!("correct its target with storctl schedule set {name}, or pause or delete it"),
+            );
+        }
         if let Some(missed) = &schedule.missed {
             warn(
                 "SCHEDULE_MISSED",
@@ -150,6 +165,26 @@ mod tests {
             codes(&row, &[], "2026-02-01T00:00"),
             "SCHEDULE_MISSED",
             "the clock went back"
+        );
+    }
+
+    #[test]
+    fn pause_misses_no_run() {
+        let mut row = nightly();
+        row.spec.paused = true;
+        assert_eq!(codes(&row, &[], "2026-04-01T12:00"), "");
+        (row.spec.paused, row.replanned) = (false, Some("2026-04-01T12:00:00Z".into()));
+        assert_eq!(codes(&row, &[], "2026-04-02T01:00"), "");
+        assert_eq!(codes(&row, &[], "2026-04-02T03:00"), "SCHEDULE_MISSED");
+    }
+
+    #[test]
+    fn empty_schedule_is_reported() {
+        let mut empty = schedule(&nightly(), &[], at("2026-03-01T13:00"));
+        empty.state = ScheduleState::Empty;
+        assert_eq!(
+            checks(&[empty])[0].message,
+            "schedule nightly matches no volume (volume v1)"
         );
     }
 

@@ -1,0 +1,151 @@
+//! Periodic full backups and verifications of a schedule, and the prunes that depend on them.
+//!
+//! Each volume counts its backups since the last successful check, so a check that fails stays due. A prune is
+//! queued with the end of its backup, but waits for the verification and for the rest of a group. The transaction
+//! that records a failure of these drops the prune.
+
+use stor_backup::job::Task;
+use stor_backup::{Description, Run};
+use uuid::Uuid;
+
+use super::{Apply, ApplyResult};
+use crate::backup::Job;
+use crate::command::{JobEnd, JobResult};
+use crate::feature_version::SCHEDULE_CONTROLS;
+use crate::schedule::{self, Schedule};
+use crate::sql::schedules as sql;
+
+impl Apply<'_> {
+    /// Whether the schedule's next backup of a volume must be a full one.
+    pub(super) async fn is_full_due(&mut self, schedule: &Schedule, volume: Uuid) -> ApplyResult<bool> {
+        if schedule.spec.full_every == 0 {
+            return Ok(false);
+        }
+        let incremental: Option<u64> = sqlx::query_scalar(sql::INCREMENTAL_COUNT)
+            .bind(volume.to_string())
+            .bind(schedule.id.to_string())
+            .fetch_optional(&mut *self.conn)
+            .await?;
+        Ok(incremental.unwrap_or(0) + 1 >= u64::from(schedule.spec.full_every))
+    }
+
+    /// Loads the schedule of a run, unless it was deleted.
+    pub(super) async fn schedule_of(&mut self, run: Option<&Run>) -> ApplyResult<Option<Schedule>> {
+        let Some(run) = run else { return Ok(None) };
+        let found = schedule::named(self.conn, &run.schedule).await?;
+        Ok(found.filter(|schedule| schedule.id == run.schedule_id))
+    }
+
+    /// Counts a scheduled backup that has succeeded, and queues its verification if one is due. Returns whether
+    /// its prune may be queued.
+    pub(super) async fn check_scheduled_backup(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<bool> {
+        let schedule = self.schedule_of(job.task.run()).await?;
+        if self.feature_version < SCHEDULE_CONTROLS {
+            return Ok(schedule.is_some());
+        }
+        let (Some(schedule), Task::Backup(new), None) = (schedule, &job.task, &end.result.error) else {
+            return Ok(false);
+        };
+        let unverified: u64 = sqlx::query_scalar(sql::COUNT_BACKUP)
+            .bind(new.volume_id.to_string())
+            .bind(schedule.id.to_string())
+            .bind(new.full)
+            .fetch_one(&mut *self.conn)
+            .await?;
+        let is_due = (1..=unverified).contains(&u64::from(schedule.spec.verify_every));
+        if is_due && !self.queue_verification(&job.remote, new, end).await? {
+            return Ok(false);
+        }
+        if !schedule.spec.group {
+            return Ok(true);
+        }
+        // The expired backup may belong to the last complete group.
+        let query = sqlx::query_scalar(sql::HAS_FAILED_JOB).bind(schedule.id.to_string());
+        let has_failed: bool = query.bind(&new.backup.name).fetch_one(&mut *self.conn).await?;
+        Ok(!has_failed)
+    }
+
+    /// Returns whether the verification was queued.
+    async fn queue_verification(
+        &mut self,
+        remote: &str,
+        new: &Description,
+        end: &JobEnd,
+    ) -> ApplyResult<bool> {
+        let Some(run) = &new.run else { return Ok(false) };
+        let schedule = run.schedule_id.to_string();
+        let query = sqlx::query_scalar(sql::IS_VERIFYING).bind(new.volume_id.to_string());
+        let is_verifying: bool = query.bind(&schedule).fetch_one(&mut *self.conn).await?;
+        // Verifications that take longer than the interval must not pile up.
+        if is_verifying {
+            return Ok(false);
+        }
+        let Some(mut record) = end.record.clone() else {
+            let reason = "its backup was not verified, because the node's satellite is too old; upgrade the satellites";
+            self.record_schedule_failure(
+                (&schedule, &run.schedule),
+                run.planned,
+                &new.backup.volume,
+                reason,
+            )
+            .await?;
+            return Ok(false);
+        };
+        // The catalogue decides which backup and run the job belongs to, not the node.
+        record.description.clone_from(new);
+        // The last bits of an ID are random, so this one is unused.
+        let id = Uuid::from_u128(end.id.as_u128() ^ 1 << 17);
+        self.insert_backup_job((id, remote), &Task::Verify(record))
+            .await?;
+        sqlx::query(sql::OWN_JOB)
+            .bind(&schedule)
+            .bind(id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(true)
+    }
+
+    /// Records the result of a schedule's verification, and drops the prunes that waited for a failed job.
+    pub(super) async fn update_schedule_checks(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+        let Some(backup @ Description { run: Some(run), .. }) = job.task.description() else {
+            return Ok(());
+        };
+        // A user's verification or restore of a scheduled backup has the same description.
+        let query = sqlx::query_scalar(sql::IS_SCHEDULED_JOB).bind(job.id.to_string());
+        let is_scheduled: bool = query.fetch_one(&mut *self.conn).await?;
+        let Some(schedule) = self.schedule_of(Some(run)).await?.filter(|_| is_scheduled) else {
+            return Ok(());
+        };
+        let id = schedule.id.to_string();
+        match (&job.task, &result.error) {
+            (Task::Verify(_), None) => {
+                let query = sqlx::query(sql::COUNT_VERIFICATION).bind(backup.volume_id.to_string());
+                query.bind(&id).execute(&mut *self.conn).await?;
+                Ok(())
+            }
+            (Task::Verify(_), Some(error)) => {
+                let reason = format!("the verification of backup {} failed: {error}", job.backup);
+                self.record_schedule_failure((&id, &schedule.name), run.planned, &job.backup.volume, &reason)
+                    .await?;
+                let volume = (!schedule.spec.group).then_some(backup.volume_id);
+                self.drop_queued_prunes(schedule.id, volume).await
+            }
+            (_, Some(_)) if schedule.spec.group => self.drop_queued_prunes(schedule.id, None).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Drops the prunes of a schedule that wait for a node, for one volume or for all. The next run prunes again.
+    pub(super) async fn drop_queued_prunes(
+        &mut self,
+        schedule: Uuid,
+        volume: Option<Uuid>,
+    ) -> ApplyResult<()> {
+        let query = sqlx::query(sql::DROP_QUEUED_PRUNES).bind(schedule.to_string());
+        query
+            .bind(volume.map(|id| id.to_string()))
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+}
