@@ -1,7 +1,11 @@
-//! Minimal blocking NBD client, for tools and tests that have no block device. It supports fixed newstyle
-//! negotiation, simple replies and one request at a time. Timeouts must be set on the stream.
+//! Minimal blocking NBD client, for programs that have no block device. It supports fixed newstyle negotiation
+//! and one request at a time. Timeouts must be set on the stream.
 
 use std::io::{self, Read, Write};
+use std::ops::Range;
+
+use super::reply::{BLOCK_STATUS as BLOCK_STATUS_CHUNK, STRUCTURED_REPLY_MAGIC};
+use super::{BASE_ALLOCATION, ExtentState, MAX_EXTENTS};
 
 const OPTION_MAGIC: &[u8; 8] = b"IHAVEOPT";
 const GREETING: &[u8; 8] = b"NBDMAGIC";
@@ -10,6 +14,8 @@ const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;
 const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
 const OPTION_GO: u32 = 7;
+const OPTION_STRUCTURED_REPLY: u32 = 8;
+const OPTION_SET_META_CONTEXT: u32 = 10;
 const REPLY_ACK: u32 = 1;
 const REPLY_INFO: u32 = 3;
 const INFO_EXPORT: [u8; 2] = [0, 0];
@@ -24,6 +30,10 @@ const WRITE: u16 = 1;
 const FLUSH: u16 = 3;
 const TRIM: u16 = 4;
 const ZEROES: u16 = 6;
+const BLOCK_STATUS: u16 = 7;
+
+/// The flag of the last chunk of a structured reply.
+const CHUNK_DONE: u16 = 1;
 
 /// Force unit access: the write is durable when the server replies.
 pub const FUA: u16 = 1;
@@ -41,7 +51,7 @@ pub enum Failure {
     Rejected(#[source] io::Error),
 }
 
-/// A connection to one export. It is unusable after [`RequestError::Lost`].
+/// A connection to one export. It is unusable after [`Failure::Lost`].
 #[derive(Debug)]
 pub struct Client<S> {
     stream: S,
@@ -52,7 +62,12 @@ pub struct Client<S> {
 
 impl<S: Read + Write> Client<S> {
     /// Negotiates `export` on a new connection.
-    pub fn negotiate(mut stream: S, export: &str) -> io::Result<Self> {
+    pub fn negotiate(stream: S, export: &str) -> io::Result<Self> {
+        Self::negotiate_with(stream, export, Vec::new())
+    }
+
+    /// Sends `options`, each with its data, before it selects the export.
+    fn negotiate_with(mut stream: S, export: &str, mut options: Vec<(u32, Vec<u8>)>) -> io::Result<Self> {
         let mut greeting = [0_u8; 18];
         stream.read_exact(&mut greeting)?;
         if !greeting.starts_with(GREETING) || greeting.get(8..16) != Some(OPTION_MAGIC.as_slice()) {
@@ -60,15 +75,13 @@ impl<S: Read + Write> Client<S> {
                 "the server does not support newstyle NBD negotiation",
             ));
         }
-        let name = u32::try_from(export.len()).map_err(io::Error::other)?;
-        let mut hello = Vec::new();
-        hello.extend_from_slice(&FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes());
-        hello.extend_from_slice(OPTION_MAGIC);
-        hello.extend_from_slice(&OPTION_GO.to_be_bytes());
-        hello.extend_from_slice(&name.saturating_add(6).to_be_bytes());
-        hello.extend_from_slice(&name.to_be_bytes());
-        hello.extend_from_slice(export.as_bytes());
-        hello.extend_from_slice(&0_u16.to_be_bytes());
+        options.push((OPTION_GO, [with_length(export.as_bytes())?, vec![0, 0]].concat()));
+        let mut hello = FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes().to_vec();
+        for (option, data) in &options {
+            hello.extend_from_slice(OPTION_MAGIC);
+            hello.extend(option.to_be_bytes());
+            hello.extend(with_length(data)?);
+        }
         stream.write_all(&hello)?;
         let (mut size, mut flags) = (0, 0);
         for _ in 0..MAX_OPTION_REPLIES {
@@ -76,12 +89,13 @@ impl<S: Read + Write> Client<S> {
             let option = u32::from_be_bytes(read_array(&mut stream)?);
             let kind = u32::from_be_bytes(read_array(&mut stream)?);
             let length = u32::from_be_bytes(read_array(&mut stream)?);
-            if magic != OPTION_REPLY_MAGIC || option != OPTION_GO || length > MAX_OPTION_REPLY_BYTES {
-                return Err(io::Error::other("the server sent an invalid reply to NBD_OPT_GO"));
+            let was_sent = options.iter().any(|(sent, _)| *sent == option);
+            if magic != OPTION_REPLY_MAGIC || !was_sent || length > MAX_OPTION_REPLY_BYTES {
+                return Err(io::Error::other("the server sent an invalid option reply"));
             }
             let mut data = vec![0_u8; usize::try_from(length).map_err(io::Error::other)?];
             stream.read_exact(&mut data)?;
-            if kind == REPLY_ACK {
+            if kind == REPLY_ACK && option == OPTION_GO {
                 return Ok(Self {
                     stream,
                     handle: 0,
@@ -219,6 +233,80 @@ impl<S: Read + Write> Client<S> {
     }
 }
 
+/// A connection that only queries which ranges hold data. That needs structured replies, with which a [`Client`]
+/// could not read. It is unusable after an error.
+#[derive(Debug)]
+pub struct AllocationClient<S>(Client<S>);
+
+impl<S: Read + Write> AllocationClient<S> {
+    /// Negotiates `export` on a new connection.
+    pub fn negotiate(stream: S, export: &str) -> io::Result<Self> {
+        let query = [
+            with_length(export.as_bytes())?,
+            1_u32.to_be_bytes().to_vec(),
+            with_length(BASE_ALLOCATION.as_bytes())?,
+        ];
+        let options = vec![
+            (OPTION_STRUCTURED_REPLY, Vec::new()),
+            (OPTION_SET_META_CONTEXT, query.concat()),
+        ];
+        Client::negotiate_with(stream, export, options).map(Self)
+    }
+
+    /// Returns the sorted parts of `range` that are not holes. The range must be shorter than 4 GiB.
+    pub fn data_ranges(&mut self, mut range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        let mut found = Vec::new();
+        while !range.is_empty() {
+            let length = usize::try_from(range.end - range.start).map_err(io::Error::other)?;
+            self.0.send(BLOCK_STATUS, range.start, length, &[])?;
+            found.extend(read_block_status(&mut self.0.stream, self.0.handle, &mut range)?);
+        }
+        Ok(found)
+    }
+}
+
+/// Reads the reply to a `BLOCK_STATUS` request for `range`, and returns the parts that are not holes. A reply covers
+/// a non-empty prefix, which is removed from `range`.
+pub fn read_block_status(
+    mut stream: &mut dyn Read,
+    handle: u64,
+    range: &mut Range<u64>,
+) -> io::Result<Vec<Range<u64>>> {
+    let invalid = || io::Error::other("the server did not report the block status");
+    if read_array(&mut stream)? != STRUCTURED_REPLY_MAGIC.to_be_bytes()
+        || read_array(&mut stream)? != CHUNK_DONE.to_be_bytes()
+        || read_array(&mut stream)? != BLOCK_STATUS_CHUNK.to_be_bytes()
+        || read_array(&mut stream)? != handle.to_be_bytes()
+    {
+        return Err(invalid());
+    }
+    let mut number = || read_array(&mut stream).map(u32::from_be_bytes);
+    let length = usize::try_from(number()?).map_err(io::Error::other)?;
+    if length % 8 != 4 || !(1..=MAX_EXTENTS).contains(&(length / 8)) {
+        return Err(invalid());
+    }
+    // The ID of the only metadata context.
+    number()?;
+    let mut found = Vec::new();
+    for _ in 0..length / 8 {
+        let extent = range.start..range.start.saturating_add(number()?.into()).min(range.end);
+        if extent.is_empty() {
+            return Err(invalid());
+        }
+        range.start = extent.end;
+        if number()? != ExtentState::Hole as u32 {
+            found.push(extent);
+        }
+    }
+    Ok(found)
+}
+
+/// Prefixes `bytes` with their length.
+fn with_length(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    Ok([&length.to_be_bytes(), bytes].concat())
+}
+
 fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0_u8; N];
     stream.read_exact(&mut bytes)?;
@@ -277,6 +365,39 @@ mod tests {
             \x25\x60\x95\x13\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x10\0\0\0\0\x04\
             \x25\x60\x95\x13\0\0\0\x03\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(received, expected);
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        })]
+
+        #[test]
+        fn block_status_is_decoded_and_stays_within_the_range(
+            extents in proptest::collection::vec((1..5000_u32, 0..4_u32), 1..20),
+            (position, byte) in (0..200_usize, 0..=255_u8),
+        ) {
+            let (mut payload, mut data, mut end) = (vec![0, 0, 0, 1], Vec::new(), 512);
+            for (length, state) in extents {
+                payload.extend([length.to_be_bytes(), state.to_be_bytes()].concat());
+                data.extend((state != 3).then_some(end..end + u64::from(length)));
+                end += u64::from(length);
+            }
+            let mut reply = b"\x66\x8e\x33\xef\0\x01\0\x05\0\0\0\0\0\0\0\x09".to_vec();
+            reply.extend(with_length(&payload).unwrap());
+            let mut range = 512..end + 1;
+            assert_eq!(read_block_status(&mut &*reply, 9, &mut range).unwrap(), data);
+            assert_eq!(range.start, end);
+
+            let position = position % reply.len();
+            assert!(read_block_status(&mut &reply[..position], 9, &mut (512..end)).is_err());
+            reply[position] = byte;
+            let mut range = 512..end;
+            if let Ok(found) = read_block_status(&mut &*reply, 9, &mut range) {
+                assert!(range.start > 512 && found.iter().all(|part| part.end <= end));
+            }
+        }
     }
 
     #[test]

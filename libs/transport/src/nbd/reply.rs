@@ -18,12 +18,12 @@ pub const MAX_EXTENTS: usize = 4096;
 const MAX_MESSAGE: usize = 1024;
 
 const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-const STRUCTURED_REPLY_MAGIC: u32 = 0x668E_33EF;
+pub(super) const STRUCTURED_REPLY_MAGIC: u32 = 0x668E_33EF;
 
 const NONE: u16 = 0;
 const OFFSET_DATA: u16 = 1;
 const OFFSET_HOLE: u16 = 2;
-const BLOCK_STATUS: u16 = 5;
+pub(super) const BLOCK_STATUS: u16 = 5;
 const ERROR: u16 = (1 << 15) | 1;
 
 #[derive(IntoBytes, Immutable)]
