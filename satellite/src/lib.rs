@@ -5,7 +5,7 @@
 
 pub mod agent;
 pub mod attach;
-mod backup;
+pub mod backup;
 pub mod catalogue_requests;
 pub mod check;
 pub mod desired;

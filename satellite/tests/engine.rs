@@ -9,6 +9,7 @@
 
 mod exported;
 mod local_socket;
+mod maintenance;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

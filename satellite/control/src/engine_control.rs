@@ -104,7 +104,7 @@ pub enum Transport {
     },
     /// FUSE requests on the descriptor passed at the engine's start (`--fuse-fd`).
     Fuse,
-    /// No device: the engine runs only for maintenance, such as an offline resync.
+    /// No device: the engine runs only for maintenance, such as an offline resync or a restore in place.
     None,
 }
 

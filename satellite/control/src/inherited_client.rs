@@ -15,8 +15,8 @@ fn marker_path(control: &Path) -> PathBuf {
     control.with_file_name("guest")
 }
 
-/// The marker file of one engine, which writes it once.
-#[derive(Debug)]
+/// The marker file of one engine, which writes it once. The default marker writes nothing.
+#[derive(Debug, Default)]
 pub struct ClientMarker {
     /// The control socket, until the marker has been written next to it.
     control: Option<PathBuf>,

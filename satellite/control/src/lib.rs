@@ -7,4 +7,5 @@ pub mod engine_control;
 pub mod failpoint;
 pub mod fuse_session;
 pub mod inherited_client;
+pub mod maintenance;
 pub mod state_file;

@@ -260,7 +260,7 @@ pub async fn run(
     };
     let volumes = Volumes::find(Arc::new(context)).map_err(AgentError::Processes)?;
     let (done, storage_done) = mpsc::channel(CHANNEL_CAPACITY);
-    let storage = Storage::new(&options.node, &boot_id, inventory, server, done);
+    let storage = Storage::new(&paths, &boot_id, inventory, server, done);
     let (desired, desired_receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let (commands, command_receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let (trust_updates, trust_update_receiver) = watch::channel(None);

@@ -2,14 +2,17 @@
 //! because it contains credentials. Jobs continue while no controller is reachable.
 //!
 //! ```text
-//!   waiting for its pool ---> running on its own thread ---> ended; reported until it leaves the list
+//!   waiting for its pool or engine ---> running on its own thread ---> ended; reported until it leaves the list
 //! ```
 
+pub mod engine_target;
 pub(crate) mod request;
 mod snapshot_source;
+#[cfg(test)]
+mod tests;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stor_backup::Throttle;
@@ -23,6 +26,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::desired::{Desired, ReplicaAction};
+use crate::state_dir::Paths;
 use crate::unfinished_replica::UnfinishedReplica;
 use snapshot_source::SnapshotLocation;
 use worker::{JobError, Outcome, STALL_TIMEOUT, Work, Worker};
@@ -47,8 +51,9 @@ struct Job {
 }
 
 /// The jobs of this node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct BackupJobs {
+    paths: Paths,
     jobs: BTreeMap<Uuid, Job>,
     /// Jobs that have left the list and are stopping, each with the replica that it may still write to.
     stopping: Vec<(Worker, Option<Key>)>,
@@ -57,6 +62,15 @@ pub(crate) struct BackupJobs {
 }
 
 impl BackupJobs {
+    pub(crate) fn new(paths: Paths) -> Self {
+        Self {
+            paths,
+            jobs: BTreeMap::new(),
+            stopping: Vec::new(),
+            throttles: BTreeMap::new(),
+        }
+    }
+
     /// Replaces the list of jobs.
     pub(crate) fn set(&mut self, list: &proto::BackupJobs) {
         let mut old = std::mem::take(&mut self.jobs);
@@ -70,7 +84,11 @@ impl BackupJobs {
                 .entry(assignment.remote.clone())
                 .or_default()
                 .set(assignment.max_bytes_per_second);
-            let job = match old.remove(&assignment.id) {
+            // With another engine the job starts again, and what it did with the previous one does not count.
+            let continues = old
+                .get(&assignment.id)
+                .is_some_and(|job| epoch(&job.assignment.task) == epoch(&assignment.task));
+            let job = match continues.then(|| old.remove(&assignment.id)).flatten() {
                 Some(job) => {
                     if let State::Running(worker) = &job.state {
                         worker.set_settings(&assignment.settings);
@@ -104,6 +122,7 @@ impl BackupJobs {
         let stopping = self.stopping.len();
         self.stopping.retain(|(worker, _)| !worker.has_exited());
         let mut changed = self.stopping.len() < stopping;
+        let mut overwritten = self.overwritten_volumes();
         for job in self.jobs.values_mut() {
             // A replica that has moved to another pool of this node starts again.
             if job.replica.is_some_and(|key| {
@@ -122,48 +141,71 @@ impl BackupJobs {
                     self.stopping.push((worker, replica));
                 }
             }
+            let superseded = superseded(&job.assignment.task, desired);
             let next = match &mut job.state {
                 State::Ended(_) => continue,
                 State::Running(worker) => {
-                    let Some(outcome) = worker.outcome() else { continue };
+                    let outcome = worker.outcome().or_else(|| superseded.map(Err));
+                    let Some(outcome) = outcome else { continue };
                     State::Ended(outcome)
                 }
-                State::Waiting { since, reason } => match work(&job.assignment.task, desired, stores) {
-                    Ok(work)
-                        if self
-                            .stopping
-                            .iter()
-                            .any(|(_, key)| key.is_some() && *key == work.replica()) =>
-                    {
-                        continue;
-                    }
-                    Ok(work) => {
-                        job.replica = work.replica();
-                        let throttle =
-                            Arc::clone(self.throttles.entry(job.assignment.remote.clone()).or_default());
-                        match Worker::start(&job.assignment, work, throttle) {
-                            Ok(worker) => State::Running(worker),
-                            Err(error) => {
-                                State::Ended(Err(JobError::local(format!("cannot start a thread: {error}"))))
+                State::Waiting { since, reason } => {
+                    match work(&job.assignment.task, desired, stores, &self.paths) {
+                        Ok(work) if work.volume().is_some_and(|volume| overwritten.contains(&volume)) => {
+                            "another job is still writing to the volume".clone_into(reason);
+                            continue;
+                        }
+                        Ok(work)
+                            if self
+                                .stopping
+                                .iter()
+                                .any(|(_, key)| key.is_some() && *key == work.replica()) =>
+                        {
+                            continue;
+                        }
+                        Ok(work) => {
+                            job.replica = work.replica();
+                            overwritten.extend(work.volume());
+                            let throttle =
+                                Arc::clone(self.throttles.entry(job.assignment.remote.clone()).or_default());
+                            match Worker::start(&job.assignment, work, throttle) {
+                                Ok(worker) => State::Running(worker),
+                                Err(error) => State::Ended(Err(JobError::local(format!(
+                                    "cannot start a thread: {error}"
+                                )))),
                             }
                         }
+                        Err(missing) if superseded.is_some() || since.elapsed() >= STALL_TIMEOUT => {
+                            State::Ended(Err(superseded.unwrap_or_else(|| JobError::local(missing))))
+                        }
+                        Err(missing) => {
+                            *reason = missing;
+                            continue;
+                        }
                     }
-                    Err(missing) if since.elapsed() >= STALL_TIMEOUT => {
-                        State::Ended(Err(JobError::local(missing)))
-                    }
-                    Err(missing) => {
-                        *reason = missing;
-                        continue;
-                    }
-                },
+                }
             };
             if let State::Running(worker) = std::mem::replace(&mut job.state, next) {
+                worker.stop();
                 // After a stall, blocked I/O can outlast the job.
                 self.stopping.push((worker, job.replica));
             }
             changed = true;
         }
         changed
+    }
+
+    /// The volumes to which a restore in place may still write.
+    fn overwritten_volumes(&self) -> BTreeSet<Uuid> {
+        let running = self.jobs.values().filter_map(|job| match &job.state {
+            State::Running(worker) => Some(worker),
+            State::Waiting { .. } | State::Ended(_) => None,
+        });
+        let stopping = self.stopping.iter().map(|(worker, _)| worker);
+        running
+            .chain(stopping)
+            .filter_map(|worker| worker.work().volume())
+            .collect()
     }
 
     /// Whether a restore has downloaded and flushed all data of a replica.
@@ -200,6 +242,7 @@ impl Job {
     fn status(&self) -> proto::BackupJobStatus {
         let mut status = proto::BackupJobStatus {
             id: self.assignment.id.to_string(),
+            epoch: epoch(&self.assignment.task).unwrap_or(0),
             ..Default::default()
         };
         match &self.state {
@@ -232,8 +275,31 @@ impl Job {
     }
 }
 
+/// The epoch of the engine through which a task writes.
+fn epoch(task: &Task) -> Option<u64> {
+    match task {
+        Task::Overwrite(overwrite) => Some(overwrite.epoch),
+        Task::Backup(_) | Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) => None,
+    }
+}
+
+/// The failure of a task whose engine has been replaced. An epoch never returns, so waiting is pointless.
+fn superseded(task: &Task, desired: &Desired) -> Option<JobError> {
+    let Task::Overwrite(overwrite) = task else {
+        return None;
+    };
+    let engine = desired.engines.get(&VolumeId(overwrite.target))?;
+    (engine.volume.row.view.epoch.0 > overwrite.epoch)
+        .then(|| JobError::local("the volume's engine has restarted during the restore"))
+}
+
 /// Finds the local data of a task. The error says what is missing.
-fn work(task: &Task, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> Result<Work, String> {
+fn work(
+    task: &Task,
+    desired: &Desired,
+    stores: &BTreeMap<String, ReplicaStore>,
+    paths: &Paths,
+) -> Result<Work, String> {
     let store = |pool: &String| {
         stores
             .get(pool)
@@ -269,6 +335,16 @@ fn work(task: &Task, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>)
                 record.clone(),
                 UnfinishedReplica::new(store(&replica.pool)?, *key, replica),
             )
+        }
+        Task::Overwrite(overwrite) => {
+            let volume = VolumeId(overwrite.target);
+            desired
+                .engines
+                .get(&volume)
+                .filter(|engine| !engine.transport.has_clients() && !engine.stop)
+                .filter(|engine| engine.volume.row.view.epoch.0 == overwrite.epoch)
+                .ok_or("the node has no maintenance engine for the volume")?;
+            Work::Overwrite(overwrite.clone(), paths.control_socket(volume))
         }
         Task::Verify(record) => Work::Verify(record.clone()),
         Task::Delete(deletion) => Work::Delete(deletion.clone()),

@@ -41,7 +41,9 @@ async fn perform(encoded: &[u8]) -> Response {
     let permit = PERMITS.acquire().await;
     let repository = match operation {
         Operation::Create => Repository::create(&settings, Patience::Interactive).await?,
-        Operation::Open | Operation::List(_) => Repository::open(&settings, Patience::Interactive).await?,
+        Operation::Open | Operation::List(_) | Operation::History(_) => {
+            Repository::open(&settings, Patience::Interactive).await?
+        }
     };
     drop(permit);
     let mut reply = Reply {
@@ -53,6 +55,7 @@ async fn perform(encoded: &[u8]) -> Response {
             reply.write_error = repository.probe().await?.map(|error| error.to_string());
         }
         Operation::List(query) => reply.listing = repository.list(&query).await?,
+        Operation::History(query) => reply.history = Some(repository.history(&query).await?),
     }
     Ok(reply)
 }

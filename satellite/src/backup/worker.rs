@@ -5,17 +5,20 @@
 //! whatever the cause.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use stor_backup::job::{Assignment, Deletion, Summary};
+use stor_backup::job::{Assignment, Deletion, Overwrite, Summary};
 use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository, Settings, Throttle};
+use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_storage::pool::backing::Key;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use super::engine_target::EngineTarget;
 use super::snapshot_source::{SnapshotLocation, SnapshotSource};
 use crate::unfinished_replica::UnfinishedReplica;
 
@@ -25,11 +28,15 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(10);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the first retry, and the limit up to which it doubles.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Time for a maintenance engine to start and to learn the volume's new size.
+const ENGINE_START_TIMEOUT: Duration = Duration::from_mins(1);
+/// Interval between attempts to connect to it.
+const ENGINE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The niceness of a job's threads.
 const NICENESS: i32 = 10;
 
 /// How a job ended.
-pub(super) type Outcome = Result<Summary, JobError>;
+pub(super) type Outcome = Result<Box<Summary>, JobError>;
 
 /// The reason why a job or one of its attempts failed.
 #[derive(Clone, Debug)]
@@ -74,6 +81,8 @@ impl From<stor_backup::Error> for JobError {
 pub(super) enum Work {
     Backup(Description, SnapshotLocation),
     Restore(Record, UnfinishedReplica),
+    /// With the control socket of the target's engine.
+    Overwrite(Box<Overwrite>, PathBuf),
     Verify(Record),
     Delete(Deletion),
 }
@@ -83,7 +92,15 @@ impl Work {
     pub(super) fn replica(&self) -> Option<Key> {
         match self {
             Self::Restore(_, target) => Some(target.key),
-            Self::Backup(..) | Self::Verify(_) | Self::Delete(_) => None,
+            Self::Backup(..) | Self::Overwrite(..) | Self::Verify(_) | Self::Delete(_) => None,
+        }
+    }
+
+    /// The existing volume that the work overwrites.
+    pub(super) fn volume(&self) -> Option<Uuid> {
+        match self {
+            Self::Overwrite(overwrite, _) => Some(overwrite.target),
+            Self::Backup(..) | Self::Restore(..) | Self::Verify(_) | Self::Delete(_) => None,
         }
     }
 }
@@ -94,9 +111,19 @@ struct Shared {
     settings: Settings,
     /// The progress of the current attempt.
     progress: Arc<Progress>,
+    /// Bytes that earlier attempts have downloaded.
+    downloaded_before: u64,
     /// Why the previous attempt failed, and how far it had come.
     last_failure: Option<(String, u64)>,
     outcome: Option<Outcome>,
+}
+
+impl Shared {
+    /// Adds the downloads of earlier attempts to the summary of the current one.
+    fn total(&self, mut summary: Summary) -> Summary {
+        summary.downloaded_bytes += self.downloaded_before;
+        summary
+    }
 }
 
 /// The handle of a job's thread.
@@ -139,6 +166,10 @@ impl Worker {
         self.job.shared().settings.clone_from(settings);
     }
 
+    pub(super) fn work(&self) -> &Work {
+        &self.job.work
+    }
+
     pub(super) fn stop(&self) {
         self.job.stop.notify_one();
     }
@@ -163,9 +194,10 @@ impl Worker {
         (shared.progress.done_bytes(), shared.progress.total_bytes())
     }
 
-    /// What the current attempt has read and uploaded.
+    /// What the current attempt has read and uploaded, and what all attempts have downloaded.
     pub(super) fn summary(&self) -> Summary {
-        Summary::so_far(&self.job.shared().progress)
+        let shared = self.job.shared();
+        shared.total(Summary::so_far(&shared.progress))
     }
 
     /// Why the job is retrying; empty once it has come further than before.
@@ -206,7 +238,7 @@ impl Job {
         };
         match &outcome {
             Ok(summary) => {
-                tracing::info!(job = %self.id, summary.read_bytes, summary.uploaded_bytes, "backup job done");
+                tracing::info!(job = %self.id, summary.read_bytes, summary.uploaded_bytes, summary.downloaded_bytes, "backup job done");
             }
             Err(error) => tracing::warn!(job = %self.id, reason = error.message, "backup job failed"),
         }
@@ -224,12 +256,13 @@ impl Job {
             let progress = Arc::new(Progress::default());
             let settings = {
                 let mut shared = self.shared();
+                shared.downloaded_before += Summary::so_far(&shared.progress).downloaded_bytes;
                 shared.progress = Arc::clone(&progress);
                 shared.settings.clone()
             };
             let error = tokio::select! {
                 outcome = Box::pin(self.attempt(&settings, &progress)) => match outcome {
-                    Ok(summary) => return Ok(summary),
+                    Ok(summary) => return Ok(Box::new(self.shared().total(summary))),
                     Err(error) => error,
                 },
                 () = stalled(&progress) => {
@@ -253,7 +286,11 @@ impl Job {
         }
     }
 
-    async fn attempt(self: &Arc<Self>, settings: &Settings, progress: &Arc<Progress>) -> Outcome {
+    async fn attempt(
+        self: &Arc<Self>,
+        settings: &Settings,
+        progress: &Arc<Progress>,
+    ) -> Result<Summary, JobError> {
         let repository = Repository::open(settings, Patience::Background)
             .await?
             .throttled(Arc::clone(&self.throttle));
@@ -279,12 +316,46 @@ impl Job {
                     blocking(move || file.flush().and_then(|()| file.seal())).await?;
                 }
             }
+            Work::Overwrite(overwrite, control) => {
+                let target = Arc::new(wait_for_engine(overwrite, control).await?);
+                repository
+                    .overwrite(overwrite, self.id, Arc::clone(&target) as _, progress)
+                    .await?;
+                // Even if nothing differed: the matching data may be unflushed writes of an earlier attempt.
+                blocking(move || target.flush().map_err(|error| error.to_string())).await?;
+            }
             Work::Verify(record) => repository.verify(record, progress).await?,
             Work::Delete(deletion) => {
                 deletion.perform(&repository, progress).await?;
             }
         }
-        Ok(Summary::default())
+        // These jobs upload only markers, which users would mistake for data.
+        Ok(Summary {
+            uploaded_bytes: 0,
+            ..Summary::so_far(progress)
+        })
+    }
+}
+
+/// Connects to the engine of a restore in place, which the agent may still be starting.
+async fn wait_for_engine(overwrite: &Overwrite, control: &Path) -> Result<EngineTarget, JobError> {
+    let (volume, epoch, size) = (
+        VolumeId(overwrite.target),
+        Epoch(overwrite.epoch),
+        overwrite.size_bytes,
+    );
+    let deadline = Instant::now() + ENGINE_START_TIMEOUT;
+    loop {
+        let control = control.to_owned();
+        let opened = blocking(move || {
+            EngineTarget::open(&control, volume, epoch, size)
+                .map_err(|error| format!("the maintenance engine of epoch {epoch} is not ready: {error}"))
+        })
+        .await;
+        if opened.is_ok() || Instant::now() >= deadline {
+            return opened;
+        }
+        sleep(ENGINE_RETRY_INTERVAL).await;
     }
 }
 

@@ -37,6 +37,7 @@ use crate::desired::{Desired, DesiredReplica, ReplicaAction};
 use crate::import::Imports;
 use crate::rebuild::SnapshotRebuilder;
 use crate::snapshot_checks::SnapshotChecks;
+use crate::state_dir::Paths;
 use activity::Activity;
 use pool_state::Slot;
 
@@ -101,12 +102,13 @@ pub struct Storage {
 impl Storage {
     /// Job results are sent to `done`, and the caller must pass them to [`Storage::handle_job_result`].
     pub fn new(
-        node: &str,
+        paths: &Paths,
         boot: &str,
         inventory: Inventory,
         server: Option<Server>,
         done: mpsc::Sender<JobResult>,
     ) -> Self {
+        let node = paths.node();
         let peers = server.as_ref().map(|server| server.peers().clone());
         Self {
             node: node.to_owned(),
@@ -125,7 +127,7 @@ impl Storage {
             abandoned: BTreeSet::new(),
             rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
             checks: SnapshotChecks::default(),
-            backups: BackupJobs::default(),
+            backups: BackupJobs::new(paths.clone()),
             imports: Imports::default(),
             done,
             boot: boot.to_owned(),

@@ -23,9 +23,17 @@ use tempfile::TempDir;
 use super::report::snapshot_replica_status;
 use super::*;
 use crate::desired::DesiredReplica;
+use crate::state_dir::StateDir;
 
 /// Far longer than any step takes, so it is reached only if there is a bug.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn paths(directory: &TempDir) -> Paths {
+    StateDir::open(&tempfile::tempdir_in(directory).unwrap().keep(), "s1")
+        .unwrap()
+        .paths()
+        .clone()
+}
 
 fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
     let spec = PoolSpec {
@@ -93,7 +101,7 @@ async fn replica_is_not_deleted_while_it_may_still_be_created() {
     let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
     let server = Server::start("127.0.0.1:0".parse().unwrap(), Peers::default()).unwrap();
     let (done, mut jobs) = mpsc::channel(4);
-    let mut storage = Storage::new("s1", "boot", inventory, Some(server), done);
+    let mut storage = Storage::new(&paths(&directory), "boot", inventory, Some(server), done);
 
     storage.set(&desired(&pool, key, ReplicaAction::Create { in_sync: true }));
     let prepared = jobs.recv().await.unwrap();
@@ -145,7 +153,7 @@ async fn change_to_one_volume_checks_and_reports_no_other() {
     let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
     let server = Server::start("127.0.0.1:0".parse().unwrap(), Peers::default()).unwrap();
     let (done, mut jobs) = mpsc::channel(4);
-    let mut storage = Storage::new("s1", "boot", inventory, Some(server), done);
+    let mut storage = Storage::new(&paths(&directory), "boot", inventory, Some(server), done);
     let key = |number| (VolumeId(uuid::Uuid::from_u128(number)), ReplicaId(1));
     storage.set(&Desired {
         replicas: BTreeMap::new(),
@@ -238,7 +246,7 @@ async fn incompletely_created_pool_is_released_after_a_restart() {
     let started = async |desired: &Desired| {
         let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
         let (done, mut jobs) = mpsc::channel(4);
-        let mut storage = Storage::new("s1", "boot", inventory, None, done);
+        let mut storage = Storage::new(&paths(&directory), "boot", inventory, None, done);
         storage.lvm = Lvm::with(lvm.clone(), Duration::from_mins(1));
         storage.set(desired);
         assert!(storage.pools.contains_key("sp01"), "the pool is not tracked");

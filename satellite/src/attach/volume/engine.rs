@@ -307,7 +307,11 @@ impl VolumeTask {
             read_only: engine.read_only,
             exported: engine.target.is_some() || self.has_file_server(),
             sector_size: engine.sector_size,
-            limits: engine.limits,
+            limits: if engine.transport.has_clients() {
+                engine.limits
+            } else {
+                engine_control::Limits::default()
+            },
             timeouts: engine.timeouts,
             max_poll: self.context.max_poll,
             snapshot: engine.snapshot,

@@ -119,7 +119,7 @@ pub(super) fn open(
             control,
             reactor,
         )?),
-        Transport::None => Box::new(NoClients),
+        Transport::None => Box::new(nbd::Server::for_maintenance(config, control, reactor)?),
     })
 }
 
@@ -137,23 +137,4 @@ pub(super) fn has_inherited_client(transport: &Transport, control: &Path) -> boo
 /// Whether a read ended because a handover cancelled it.
 fn is_interrupted(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::CANCELED)
-}
-
-/// The frontend of an engine that has no local clients.
-struct NoClients;
-
-impl Frontend for NoClients {
-    fn completed(&mut self, _: Completion, _: &mut Context<'_>) {}
-
-    fn reply(&mut self, _: Requester, _: Outcome, _: &mut Reactor) {}
-
-    fn pause(&mut self, _: &mut Reactor) {}
-
-    fn resume(&mut self, _: &mut Context<'_>) -> bool {
-        false
-    }
-
-    fn is_at_rest(&self) -> bool {
-        true
-    }
 }

@@ -5,6 +5,7 @@ mod client;
 use std::fs;
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use stor_replication::range::ByteRange;
 use stor_replication::time::Time;
 use stor_satellite_control::engine_control::{Config, Transport};
 use stor_satellite_control::inherited_client::ClientMarker;
+use stor_satellite_control::maintenance;
 use stor_satellite_network::fast_map::FastMap;
 use stor_satellite_network::payload::Data;
 use stor_transport::nbd::{self, Export};
@@ -42,8 +44,8 @@ const CLIENT_SEND: u64 = FRONTEND | (3 << 48);
 /// The listening socket and its clients.
 pub(super) struct Server {
     export: Export,
-    /// The client is the kernel's nbd driver.
-    serves_kernel: bool,
+    /// The client is the kernel's nbd driver or the agent, which repeat their requests on a new connection.
+    client_retries: bool,
     /// `None` after a handover.
     listener: Option<Fd>,
     /// When to retry after a failed accept.
@@ -76,7 +78,7 @@ impl Server {
         reactor.accept(listener, ACCEPT);
         Ok(Self {
             export,
-            serves_kernel: matches!(config.transport, Transport::Nbd { .. }),
+            client_retries: matches!(config.transport, Transport::Nbd { .. }),
             listener: Some(listener),
             accept_at: None,
             clients: FastMap::default(),
@@ -85,6 +87,23 @@ impl Server {
             marker: ClientMarker::new(control),
             log_limiter: LogLimiter::default(),
         })
+    }
+
+    /// Starts the private export of a maintenance engine.
+    pub(super) fn for_maintenance(
+        config: &Config,
+        control: &Path,
+        reactor: &mut Reactor,
+    ) -> Result<Self, EngineError> {
+        let path = maintenance::socket(control);
+        let mut server = Self::open(&path, config, control, reactor)?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+            .map_err(|source| EngineError::Listen { path, source })?;
+        server.export.name = maintenance::export(config.row.volume, config.epoch);
+        server.client_retries = true;
+        // A restore starts again with the next engine, so that engine inherits no client.
+        server.marker = ClientMarker::default();
+        Ok(server)
     }
 
     fn accepted(&mut self, completion: Completion, reactor: &mut Reactor, pool: &BufPool) {
@@ -153,7 +172,7 @@ impl Server {
             if self.is_abandoned(id, context.reactor) {
                 tracing::debug!(
                     client = id,
-                    "discarding requests from a connection that the kernel has abandoned"
+                    "discarding requests from a connection that its client has abandoned"
                 );
                 return self.drop_client(id, context);
             }
@@ -167,12 +186,12 @@ impl Server {
         }
     }
 
-    /// Whether the kernel has abandoned a connection. It then resends the unanswered requests on another
+    /// Whether the client has abandoned a connection. It then resends the unanswered requests on another
     /// connection, before any new request. A request from the old connection that starts now could overwrite
     /// one that was sent later. Requests that have already started are safe, because overlapping requests
     /// execute in the order in which they started.
     fn is_abandoned(&self, id: u64, reactor: &mut Reactor) -> bool {
-        if !self.serves_kernel {
+        if !self.client_retries {
             return false;
         }
         let fd = self.clients.get(&id).map(Client::fd);
