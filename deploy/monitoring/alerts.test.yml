@@ -118,8 +118,8 @@ tests:
             exp_annotations:
               summary: Prometheus cannot scrape the Stor volume metrics
               description: >-
-                The alerts for latency and I/O errors cannot fire. Check the targets of the job stor-volumes.
-                Its token may have expired.
+                The alerts for latency, I/O errors, backups and mirrors cannot fire. Check the targets of the
+                job stor-volumes. Its token may have expired.
 
   - name: "StorVolumesNotScraped: the job is missing"
     interval: 1m
@@ -474,3 +474,56 @@ tests:
             exp_annotations:
               summary: Stor pool main on s1 returned wrong data
               description: Check its disk, and scrub the volumes on the node.
+
+  - name: "StorBackupOverdue: a volume without any backup, but not one whose weekly run is still ahead"
+    interval: 1m
+    input_series:
+      - series: stor_volume_backup_due_timestamp_seconds{volume="db1"}
+        values: 3600x480
+      - series: stor_volume_backup_due_timestamp_seconds{volume="weekly"}
+        values: 604800x480
+      - series: stor_volume_last_backup_timestamp_seconds{volume="weekly"}
+        values: 0x480
+      - series: stor_volume_backup_due_timestamp_seconds{volume="slow"}
+        values: 3600x400 604800x80
+    alert_rule_test:
+      - { eval_time: 7h, alertname: StorBackupOverdue, exp_alerts: [] }
+      - eval_time: 8h
+        alertname: StorBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: db1 }
+            exp_annotations:
+              summary: The backup of Stor volume db1 is over 6 hours late
+              description: Find the cause with storctl schedule list. Then use storctl schedule run.
+
+  - name: "StorMirrorBehind: one alert for all controllers"
+    interval: 1m
+    input_series:
+      - series: stor_mirror_behind{volume="db1",instance="c1"}
+        values: 0x5 1x15
+      - series: stor_mirror_behind{volume="db1",instance="c2"}
+        values: 0x5 1x15
+    alert_rule_test:
+      - { eval_time: 8m, alertname: StorMirrorBehind, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: StorMirrorBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: db1 }
+            exp_annotations:
+              summary: The data of Stor standby db1 is too old
+              description: Read storctl mirror describe, and check the primary's schedule and the remote.
+
+  - name: "StorMirrorConflict: fires at once"
+    interval: 1m
+    input_series:
+      - series: stor_mirror_conflict{volume="db1"}
+        values: 0x5 1x5
+    alert_rule_test:
+      - { eval_time: 5m, alertname: StorMirrorConflict, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: StorMirrorConflict
+        exp_alerts:
+          - exp_labels: { severity: critical, volume: db1 }
+            exp_annotations:
+              summary: Stor volume db1 has two primaries
+              description: Choose the cluster whose data counts, and run storctl mirror rejoin in the other.

@@ -59,8 +59,8 @@ groups:
         annotations:
           summary: Prometheus cannot scrape the Stor volume metrics
           description: >-
-            The alerts for latency and I/O errors cannot fire. Check the targets of the job stor-volumes. Its
-            token may have expired.
+            The alerts for latency, I/O errors, backups and mirrors cannot fire. Check the targets of the
+            job stor-volumes. Its token may have expired.
   - name: stor-nodes
     rules:
       - alert: StorNodeOffline
@@ -198,13 +198,37 @@ groups:
           description: >-
             Over 1 % of its requests take more than a second. Check the node's disk and network, or run
             storctl replica move.
+  - name: stor-backups
+    rules:
+      - alert: StorBackupOverdue
+        expr: |
+          time() - max by (cluster, tenant, volume) (last_over_time(stor_volume_backup_due_timestamp_seconds[2m]))
+          > 6 * 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The backup of Stor volume {{ $labels.volume }} is over 6 hours late
+          description: Find the cause with storctl schedule list. Then use storctl schedule run.
+      - alert: StorMirrorBehind
+        expr: max by (cluster, tenant, volume) (last_over_time(stor_mirror_behind[2m])) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The data of Stor standby {{ $labels.volume }} is too old
+          description: Read storctl mirror describe, and check the primary's schedule and the remote.
+      - alert: StorMirrorConflict
+        expr: max by (cluster, tenant, volume) (last_over_time(stor_mirror_conflict[2m])) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: Stor volume {{ $labels.volume }} has two primaries
+          description: Choose the cluster whose data counts, and run storctl mirror rejoin in the other.
   - name: stor-health
     # The health checks that have no rule of their own.
     rules:
       - alert: StorHealthCheckError
         expr: |
           max by (cluster, code) (max_over_time(stor_health_check{severity="error",
-            code!~"POOL_FULL|POOL_METADATA_FULL|VOLUME_FAILED|VOLUME_SUSPENDED"}[1m])) > 0
+            code!~"MIRROR_CONFLICT|POOL_FULL|POOL_METADATA_FULL|VOLUME_FAILED|VOLUME_SUSPENDED"}[1m])) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -213,7 +237,7 @@ groups:
       - alert: StorHealthCheckWarning
         expr: |
           max by (cluster, code) (max_over_time(stor_health_check{severity="warning",
-            code!~"CONTROLLER_DOWN|NODE_OFFLINE|POOL_FULL|SCRUB_FOUND|VOLUME_DEGRADED"}[1m])) > 0
+            code!~"CONTROLLER_DOWN|MIRROR_BEHIND|NODE_OFFLINE|POOL_FULL|SCRUB_FOUND|VOLUME_DEGRADED"}[1m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

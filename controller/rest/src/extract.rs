@@ -202,6 +202,9 @@ pub(super) struct ListParams {
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     pub(super) newest_first: bool,
+    /// Only for the list of volumes, which documents it.
+    #[param(ignore)]
+    pub(super) no_backup_within: Option<String>,
 }
 
 impl ListParams {

@@ -11,6 +11,7 @@
 //! deadline expires. This is safe because every request is idempotent.
 
 mod auth;
+mod backup_coverage;
 mod extract;
 mod handlers;
 pub mod in_process;

@@ -30,8 +30,8 @@ const MAX_RESPONSE_BYTES: usize = 512 << 10;
 /// every node.
 const MAX_PROBLEM_BYTES: usize = 4 << 10;
 
-/// A cluster with objects for requests to refer to: the attached volume db1, a class, a remote, a target, and
-/// four nodes with satellites.
+/// A cluster with objects for requests to refer to: the attached volume db1, a class, a remote, a schedule,
+/// a target, and four nodes with satellites.
 struct PopulatedCluster {
     _root: tempfile::TempDir,
     controllers: Vec<Controller>,
@@ -49,6 +49,9 @@ async fn populated_cluster() -> PopulatedCluster {
     let remote = serde_json::from_str(r#"{"name":"gold","url":"file:///backups"}"#).unwrap();
     client.create_volume(&spec("db1")).await.unwrap();
     client.create_remote(&remote).await.unwrap();
+    let schedule =
+        crate::schedules::spec(&json!({"name": "gold", "selector": {}, "volume": "db1", "paused": true}));
+    client.create_schedule(&schedule).await.unwrap();
     satellites.push(crate::targets::gateway(&controllers, "g1").await);
     crate::targets::create(&client, "gold", &["g1"]).await;
     crate::targets::served_by(&client, "gold", "g1").await;
@@ -182,6 +185,11 @@ async fn random_requests_cause_no_server_errors() {
         create("tenants", json!({ "name": name })).await;
         create("tokens", json!({ "name": name, "role": "viewer" })).await;
     }
+    create(
+        "mirrors",
+        json!({ "name": "standby", "remote": "gold", "source": "db1", "replicas": 1 }),
+    )
+    .await;
     let coverage = send_many(&controllers[0], RequestGenerator::new(1, false)).await;
     let all = operations().0.len();
     assert_coverage(&coverage, all * 2 / 3);

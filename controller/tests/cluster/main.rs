@@ -12,6 +12,7 @@ mod access;
 mod annotations;
 mod api;
 mod api_fuzz;
+mod backup_coverage;
 mod backup_restore;
 mod ca_rotation;
 mod callers;

@@ -199,6 +199,7 @@ pub(crate) fn hello(name: &str) -> Hello {
         boot_id: "b".into(),
         // Storage nodes get deltas, and the others whole states.
         features: stor_proto::Features::BACKUPS.bits()
+            | stor_proto::Features::MIRRORS.bits()
             | stor_proto::Features::TRANSFERS.bits()
             | stor_proto::Features::NODE_CHECK.bits()
             | if name.starts_with('s') {

@@ -1,12 +1,14 @@
 //! Tests of the API for snapshot schedules.
 
 use serde_json::{Value, json};
-use stor_api::objects::{ScheduleSpec, ScheduleState};
+use stor_api::calls::{self, Call};
+use stor_api::objects::{Schedule, ScheduleSpec, ScheduleState, TokenRole};
 
-use crate::controllers::cluster;
+use crate::access::{bearer, token};
+use crate::controllers::{cluster, storage};
 
 /// A valid request, with the fields of `changes` replaced.
-fn spec(changes: &Value) -> ScheduleSpec {
+pub(crate) fn spec(changes: &Value) -> ScheduleSpec {
     let mut spec = json!({"name": "yearly", "cron": "0  2 1 1 *", "selector": {"tier": "db"}, "keep": 3});
     spec.as_object_mut()
         .unwrap()
@@ -55,4 +57,106 @@ async fn schedule_is_validated_created_and_deleted() {
     assert_eq!(client.schedules().await.unwrap().len(), 1);
     client.delete_schedule("yearly").await.unwrap();
     assert!(client.schedule("yearly").await.is_err());
+}
+
+fn change(name: &str, fields: Value) -> Call<Schedule> {
+    calls::change_schedule(name, &serde_json::from_value(fields).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_is_validated_and_keeps_the_other_settings() {
+    let (_root, controllers) = cluster(1).await;
+    let client = controllers[0].client();
+    let created = client
+        .create_schedule(&spec(&json!({"group": true})))
+        .await
+        .unwrap();
+    assert_eq!(created.effective_state(), ScheduleState::Empty);
+    for (fields, expected) in [
+        (json!({"cron": "0 2 30 2 *"}), "matches no date"),
+        (json!({"time_zone": "Europe/Atlantis"}), "time zone"),
+        (json!({"keep_daily": 998}), "must keep 1 to 1000"),
+        (json!({"verify_every": 2}), "without a remote"),
+        (json!({"class": "gold", "volume": "db1"}), "exactly one of"),
+        (json!({"volume": "db9"}), "volume db9 not found"),
+    ] {
+        let error = client.send(change("yearly", fields)).await.unwrap_err();
+        assert!(error.problem().unwrap().title.contains(expected), "{error:?}");
+    }
+    let zoned = change("yearly", json!({"time_zone": "asia/tokyo", "keep_weekly": 2}));
+    assert_eq!(client.send(zoned.clone().dry_run()).await.unwrap().steps.len(), 1);
+    assert_eq!(
+        client.schedule("yearly").await.unwrap().revision,
+        created.revision
+    );
+    let changed = client.send(zoned.clone()).await.unwrap();
+    assert_eq!((changed.keep, changed.keep_weekly, changed.group), (3, 2, true));
+    assert_eq!(changed.time_zone.as_deref(), Some("Asia/Tokyo"));
+    assert!(changed.next_run.unwrap().ends_with("-12-31T17:00:00Z"));
+    assert_eq!(client.send(zoned).await.unwrap().revision, changed.revision);
+
+    let url = format!("{}/api/v1/schedules/yearly", controllers[0].url());
+    let pause = async |revision: u64| {
+        let request = controllers[0].http().patch(&url).header("if-match", revision);
+        request.json(&json!({"paused": true})).send().await.unwrap()
+    };
+    assert_eq!(pause(created.revision).await.status(), 412);
+    let paused: Value = pause(changed.revision).await.json().await.unwrap();
+    assert_eq!(
+        paused["state"], "ready",
+        "release 0.2.0 knows no other idle state"
+    );
+    assert_eq!(
+        client.schedule("yearly").await.unwrap().effective_state(),
+        ScheduleState::Paused
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_runs_and_changes_every_schedule_but_that_of_the_catalogue() {
+    let (_root, controllers) = cluster(1).await;
+    let _satellites = storage(&controllers, 2).await;
+    let admin = controllers[0].client();
+    let operator = bearer(
+        controllers[0].url(),
+        &token(&admin, "op", TokenRole::Operator).await,
+    );
+    admin.create_volume(&crate::volumes::spec("db1")).await.unwrap();
+    let remote = json!({"name": "r", "url": "file:///backups", "passphrase": "a long enough passphrase"});
+    admin
+        .create_remote(&serde_json::from_value(remote).unwrap())
+        .await
+        .unwrap();
+    let catalogue = json!({"name": "cat", "selector": {}, "catalogue": true, "remote": "r"});
+    for fields in [catalogue, json!({"paused": true})] {
+        admin.create_schedule(&spec(&fields)).await.unwrap();
+    }
+    for (client, call, status) in [
+        (&operator, change("cat", json!({"paused": true})), 403),
+        (&operator, calls::run_schedule("cat").returning(), 403),
+        (&admin, change("cat", json!({"volume": "db1"})), 422),
+        (&admin, change("cat", json!({"group": true})), 422),
+        (&operator, calls::run_schedule("yearly").returning(), 409),
+        (&operator, calls::run_schedule("nope").returning(), 404),
+    ] {
+        let error = client.send(call).await.unwrap_err();
+        assert_eq!(error.problem().unwrap().status, status, "{error:?}");
+    }
+    assert_eq!(
+        admin.send(calls::run_schedule("cat")).await.unwrap().volumes,
+        ["_catalogue"]
+    );
+
+    operator
+        .send(change("yearly", json!({"volume": "db1"})))
+        .await
+        .unwrap();
+    operator
+        .send(calls::run_schedule("yearly").dry_run())
+        .await
+        .unwrap();
+    assert_eq!(admin.schedule("yearly").await.unwrap().last_run, None);
+    let run = operator.send(calls::run_schedule("yearly")).await.unwrap();
+    assert_eq!(run.volumes, ["db1"]);
+    assert_eq!(admin.schedule("yearly").await.unwrap().last_run, Some(run.run));
 }

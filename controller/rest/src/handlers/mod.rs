@@ -30,6 +30,7 @@ mod remotes;
 mod replicas;
 mod resync;
 mod rollback;
+mod schedule_spec;
 mod schedules;
 mod scrubs;
 mod snapshot_diff;
@@ -125,6 +126,8 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(schedules::list), Viewer, NoTenants)
         .route(routes!(schedules::create), Operator, NoTenants)
         .route(routes!(schedules::get), Viewer, NoTenants)
+        .route(routes!(schedules::set), Operator, NoTenants)
+        .route(routes!(schedules::run), Operator, NoTenants)
         .route(routes!(schedules::delete), Operator, NoTenants)
         .route(routes!(remotes::list), Viewer, OwnObjects)
         .route(routes!(remotes::create), Admin, NoTenants)

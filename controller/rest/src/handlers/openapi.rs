@@ -17,9 +17,10 @@ const JSON: &str = "application/json";
 /// The form of a name that [`stor_api::name::check`] accepts.
 const NAME_PATTERN: &str = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$";
 /// The path parameters and request fields that hold the name of an object.
-const NAME_FIELDS: [&str; 11] = [
+const NAME_FIELDS: [&str; 12] = [
     "class",
     "controller",
+    "mirror",
     "name",
     "node",
     "pool",

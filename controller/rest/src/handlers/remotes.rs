@@ -66,7 +66,7 @@ pub(super) async fn create(
     }
 }
 
-/// Change the credentials, the bandwidth limit or the tenants of a remote.
+/// Change the connection, the credentials, the bandwidth limit or the tenants of a remote.
 #[utoipa::path(patch, path = "/api/v1/remotes/{remote}", operation_id = "remotes_set", tag = "remotes",
     params(("remote" = String, Path), MutationOptions), request_body = RemoteChange,
     responses((status = 200, body = Remote), (status = "default", body = Problem)))]

@@ -3,51 +3,42 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use jiff::Timestamp;
-use stor_api::name;
-use stor_api::objects::{Page, Schedule, ScheduleSpec};
+use stor_api::objects::{CATALOGUE_VOLUME, Page, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::api_token::Role;
-use stor_catalogue::command::{CreateSchedule, DeleteSchedule, Retention, StoredScheduleSpec, Target};
+use stor_catalogue::command::{ChangeSchedule, CreateSchedule, DeleteSchedule, StartScheduleRun, Target};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load, schedule};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_decisions::schedule::{Cron, MAX_NAME};
-use stor_decisions::status;
+use stor_cluster::operations::schedule::summary;
+use stor_decisions::schedule::requested_run;
 use uuid::Uuid;
 
+use super::schedule_spec;
 use crate::auth::authorize::{Authorized, Requirement};
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{
+    Body, IfMatch, ListParams, MutationOptions, NoParams, ObjectChange, Params, PathParams,
+};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page};
-
-/// Maximum number of failed volumes that a schedule lists.
-const MAX_LISTED_FAILURES: u64 = 20;
-/// Maximum sum of the retention rules. It leaves room below the limit of 1,024 snapshots for each volume.
-const MAX_KEPT: u32 = 1000;
-
-/// Builds the API object without its counts, which the health checks do not need.
-async fn summary(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
-    let failures = schedule::failures(view.rows(), row.id, MAX_LISTED_FAILURES).await?;
-    Ok(status::schedule(row, &failures, Timestamp::now()))
-}
 
 /// Loads all schedules for the health checks.
 pub(super) async fn summaries(view: &mut ReadView) -> Result<Vec<Schedule>, Failure> {
     let mut all = Vec::new();
     for row in schedule::schedules(view.rows()).await? {
-        all.push(summary(view, &row).await?);
+        all.push(summary(view.rows(), &row).await?);
     }
     Ok(all)
 }
 
 async fn to_api(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
-    let mut item = summary(view, row).await?;
-    item.volumes = count_volumes(view, &row.name, &row.spec.target).await?;
+    let mut item = summary(view.rows(), row).await?;
+    item.volumes = volumes(view, &row.name, &row.spec.target).await?.len() as u64;
     item.snapshots = schedule::count_snapshots(view.rows(), row.id).await?;
     Ok(item)
 }
 
-async fn count_volumes(view: &mut ReadView, schedule: &str, target: &Target) -> Result<u64, Failure> {
+async fn volumes(view: &mut ReadView, schedule: &str, target: &Target) -> Result<Vec<String>, Failure> {
     let mut names = schedule::target_volumes(view.rows(), (schedule, target), "", u64::MAX).await?;
     match target {
         Target::Catalogue => names.clear(),
@@ -56,7 +47,7 @@ async fn count_volumes(view: &mut ReadView, schedule: &str, target: &Target) -> 
         }
         Target::Volume(_) | Target::Class(_) | Target::Selector(_) => {}
     }
-    Ok(names.len() as u64)
+    Ok(names)
 }
 
 /// List snapshot schedules, sorted by name.
@@ -109,19 +100,13 @@ pub(super) async fn create(
     Body(request): Body<ScheduleSpec>,
 ) -> HandlerResult {
     let name = &request.name;
-    check_name(name)?;
-    let first_run = first_run(&request.cron)?;
-    let spec = StoredScheduleSpec {
-        cron: request.cron.split_whitespace().collect::<Vec<_>>().join(" "),
-        target: target(&request)?,
-        retention: retention(&request)?,
-        remote: request.remote.clone(),
-        freeze: request.freeze,
-    };
+    let (spec, first_run) = schedule_spec::of_request(&request)?;
     if request.catalogue {
         Requirement::role(Role::Admin).check(caller)?;
     }
-    let volumes = count_volumes(&mut ctx.read_view().await?, name, &spec.target).await?;
+    let volumes = volumes(&mut ctx.read_view().await?, name, &spec.target)
+        .await?
+        .len();
     let step = format!("create schedule {name} (first run: {first_run}, matching volumes: {volumes})");
     let action = Action::CreateSchedule(CreateSchedule {
         id: Uuid::now_v7(),
@@ -134,84 +119,99 @@ pub(super) async fn create(
     .await
 }
 
-fn check_name(text: &str) -> Result<(), Failure> {
-    if text.len() <= MAX_NAME && name::check(name::Kind::Snapshot, text).is_ok() {
-        return Ok(());
+/// Loads a schedule that the caller may change. Those of the catalogue are for administrators.
+async fn changeable(ctx: &Context, caller: Authorized, name: &str) -> Result<schedule::Schedule, Failure> {
+    let row = schedule::named(ctx.read_view().await?.rows(), name).await?;
+    let row = row.ok_or_else(|| Failure::not_found(Kind::Schedule, name))?;
+    if row.spec.target == Target::Catalogue {
+        Requirement::role(Role::Admin).check(caller)?;
     }
-    let shown: String = text.chars().take(name::MAX_NAME).collect();
-    Err(Failure::invalid(format!("invalid schedule name {shown:?}")).remedy(format!(
-        "use 1 to {MAX_NAME} lower-case letters, digits, hyphens and dots, begin and end each dot-separated part \
-         with a letter or digit, and avoid the reserved names {}",
-        name::RESERVED.join(", ")
-    )))
+    Ok(row)
 }
 
-fn first_run(cron: &str) -> Result<Timestamp, Failure> {
-    let remedy = "give the minute, hour, day of the month, month and weekday in UTC, such as '0 2 * * *' for 02:00 \
-                  every day";
-    let parsed = Cron::parse(cron).map_err(|error| Failure::invalid(error.to_string()).remedy(remedy))?;
-    let never = || Failure::invalid(format!("the cron expression {cron:?} matches no date")).remedy(remedy);
-    parsed.next_after(Timestamp::now()).ok_or_else(never)
+/// Change, pause or resume a schedule. It keeps its snapshots and backups.
+#[utoipa::path(patch, path = "/api/v1/schedules/{schedule}", operation_id = "schedules_set", tag = "schedules",
+    params(("schedule" = String, Path), MutationOptions), request_body = ScheduleChange,
+    responses((status = 200, body = Schedule), (status = "default", body = Problem)))]
+pub(super) async fn set(
+    Extension(caller): Extension<Authorized>,
+    ObjectChange {
+        ctx,
+        name,
+        options,
+        expect,
+    }: ObjectChange,
+    Body(request): Body<ScheduleChange>,
+) -> HandlerResult {
+    let row = changeable(&ctx, caller, &name).await?;
+    let (spec, next_run) = schedule_spec::of_change(row.spec, request)?;
+    let volumes = volumes(&mut ctx.read_view().await?, &name, &spec.target)
+        .await?
+        .len();
+    let next = if spec.paused {
+        "paused".to_owned()
+    } else {
+        format!("next run: {next_run}")
+    };
+    let step = format!("change schedule {name} ({next}, matching volumes: {volumes})");
+    let action = Action::ChangeSchedule(ChangeSchedule {
+        name: name.clone(),
+        spec,
+        // The command carries all settings, and would otherwise undo a concurrent change.
+        expect: expect.unwrap_or(row.revision),
+    });
+    change(&ctx, options, action, step, |_| {
+        show_schedule(&ctx, &name, StatusCode::OK)
+    })
+    .await
 }
 
-fn target(request: &ScheduleSpec) -> Result<Target, Failure> {
-    match (&request.volume, &request.class, request.selector.is_empty()) {
-        _ if request.catalogue && request.freeze => Err(Failure::invalid(
-            "a schedule for the catalogue has no file system to freeze",
-        )
-        .remedy("omit --freeze")),
-        (None, None, true) if request.catalogue && request.remote.is_some() => Ok(Target::Catalogue),
-        _ if request.catalogue => Err(Failure::invalid(
-            "a schedule for the catalogue needs a remote, and takes no volume, class or selector",
-        )),
-        (Some(volume), None, true) => {
-            name::check(name::Kind::Volume, volume).map_err(Failure::invalid)?;
-            Ok(Target::Volume(volume.clone()))
-        }
-        (None, Some(class), true) => {
-            name::check(name::Kind::Class, class).map_err(Failure::invalid)?;
-            Ok(Target::Class(class.clone()))
-        }
-        (None, None, false) => {
-            let selector = stor_input::property::normalize(&request.selector).map_err(Failure::invalid)?;
-            name::check_properties(&selector).map_err(Failure::invalid)?;
-            // No volume has an empty value, and `KEY==VALUE` would look for the value `=VALUE`.
-            if let Some((key, _)) = selector
-                .iter()
-                .find(|(_, value)| value.is_empty() || value.starts_with('='))
-            {
-                let title = format!("the selector has no valid value for the property {key:?}");
-                return Err(Failure::invalid(title).remedy("write each term as KEY=VALUE"));
-            }
-            Ok(Target::Selector(selector))
-        }
-        _ => Err(Failure::invalid(
-            "a schedule needs exactly one of a volume, a class and a selector",
-        )),
-    }
-}
-
-fn retention(request: &ScheduleSpec) -> Result<Retention, Failure> {
-    let counts = [
-        request.keep,
-        request.keep_daily,
-        request.keep_weekly,
-        request.keep_monthly,
-    ];
-    let total: u32 = counts.into_iter().map(u32::from).sum();
-    if !(1..=MAX_KEPT).contains(&total) {
-        let title = format!("the retention rules keep {total} snapshots, but must keep 1 to {MAX_KEPT}");
+/// Start a run of a schedule now, even if it is paused. The retention rules count it like any other run.
+#[utoipa::path(post, path = "/api/v1/schedules/{schedule}/run", operation_id = "schedules_run", tag = "schedules",
+    params(("schedule" = String, Path), MutationOptions),
+    responses((status = 202, body = ScheduleRun, description = "The run has ended when the schedule is no longer running"),
+        (status = "default", body = Problem)))]
+pub(super) async fn run(
+    Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let row = changeable(&ctx, caller, &name).await?;
+    let run = requested_run(&row, Timestamp::now());
+    let mut started = ScheduleRun::default();
+    started.run = Timestamp::from_second(run.planned)
+        .map_err(|_| Failure::internal())?
+        .to_string();
+    started.name.clone_from(&run.snapshot_name);
+    started.volumes = match &row.spec.target {
+        Target::Catalogue => vec![CATALOGUE_VOLUME.to_owned()],
+        target => volumes(&mut ctx.read_view().await?, &name, target).await?,
+    };
+    let mirrors = stor_catalogue::mirror::with_volumes(ctx.read_view().await?.rows()).await?;
+    let has_match = !started.volumes.is_empty();
+    started
+        .volumes
+        .retain(|name| !mirrors.iter().any(|(_, one)| one.standby && one.name == *name));
+    if has_match && started.volumes.is_empty() {
         return Err(
-            Failure::invalid(title).remedy("set --keep, --keep-daily, --keep-weekly or --keep-monthly")
+            Failure::conflict("state", format!("schedule {name} matches only standbys"))
+                .remedy("run it in the cluster that has their primaries"),
         );
     }
-    let [last, daily, weekly, monthly] = counts;
-    Ok(Retention {
-        last,
-        daily,
-        weekly,
-        monthly,
+    let step = format!(
+        "run schedule {name} now (matching volumes: {})",
+        started.volumes.len()
+    );
+    (started.schedule, started.remote) = (name, row.spec.remote);
+    let action = Action::RequestScheduleRun(StartScheduleRun {
+        schedule: row.id,
+        run,
+    });
+    change(&ctx, options, action, step, |_| async {
+        Ok(object(StatusCode::ACCEPTED, row.revision, &started))
     })
+    .await
 }
 
 /// Delete a snapshot schedule. Its snapshots are kept, and no schedule prunes them afterwards.

@@ -2,6 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
+use jiff::Timestamp;
 use stor_api::objects::{Page, Replica, VolumeDetails, VolumeRequest};
 use stor_api::problem::Problem;
 use stor_catalogue::Outcome;
@@ -10,46 +11,67 @@ use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::operations::{Done, volume_create};
 use stor_decisions::status;
+use stor_input::duration;
 
 use super::volume_items::Items;
+use crate::backup_coverage::{Coverage, last_backup_time, needs_backups};
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::problem::Failure;
 use crate::response::{HandlerResult, created, object, page, paginate, plan};
+
+/// Number of volumes that a filtered list loads at a time, until its page is full.
+const FILTER_BATCH: u64 = 500;
 
 /// List volumes, sorted by name. With `node`, lists only volumes with a replica or an attachment on that
 /// node.
-#[utoipa::path(get, path = "/api/v1/volumes", operation_id = "volumes_list", tag = "volumes", params(ListParams),
+#[utoipa::path(get, path = "/api/v1/volumes", operation_id = "volumes_list", tag = "volumes",
+    params(ListParams, ("no_backup_within" = Option<String>, Query,
+        description = "Return only volumes without a backup of data from this period, such as `24h`. Omits standbys.")),
     responses((status = 200, body = Page<VolumeDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let mut view = ctx.read_view().await?;
-    let name = |volume: &VolumeDetails| volume.name.clone();
-    let tenant = ctx.tenant().map(str::to_owned).or_else(|| list.tenant.clone());
-    if let Some(node) = &list.node {
-        let mut rows = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
-        rows.retain(|row| tenant.is_none() || row.spec.tenant == tenant);
-        return Ok(paginate(
-            rows.iter()
-                .map(|row| status::volume_details(row, &view.observations))
-                .collect(),
-            &list,
-            name,
-        ));
-    }
-    let (after, limit) = (list.after.as_str(), list.limit() + 1);
-    let which = match &tenant {
-        Some(tenant) => VolumeFilter::TenantPage { tenant, after, limit },
-        None => VolumeFilter::Page { after, limit },
+    let cutoff = list.no_backup_within.as_deref().map(time_ago).transpose()?;
+    let is_wanted = |volume: &VolumeDetails| {
+        cutoff.is_none() || needs_backups(volume) && last_backup_time(volume) < cutoff
     };
-    let rows = load::volumes_matching(view.rows(), which).await?;
-    Ok(page(
-        rows.iter()
-            .map(|row| status::volume_details(row, &view.observations))
-            .collect(),
-        &list,
-        name,
-    ))
+    let mut view = ctx.read_view().await?;
+    let tenant = ctx.tenant().or(list.tenant.as_deref());
+    let (mut items, mut last) = (Vec::new(), list.after.clone());
+    let limit = if cutoff.is_some() {
+        FILTER_BATCH
+    } else {
+        list.limit() + 1
+    };
+    while items.len() as u64 <= list.limit() {
+        let after = last.as_str();
+        let which = match (&list.node, tenant) {
+            (Some(node), _) => VolumeFilter::Node(node),
+            (None, Some(tenant)) => VolumeFilter::TenantPage { tenant, after, limit },
+            (None, None) => VolumeFilter::Page { after, limit },
+        };
+        let mut rows = load::volumes_matching(view.rows(), which).await?;
+        let has_more = list.node.is_none() && rows.len() as u64 == limit;
+        rows.retain(|row| row.name > last && (tenant.is_none() || row.spec.tenant.as_deref() == tenant));
+        let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
+        items.extend(
+            rows.iter()
+                .map(|row| coverage.details(row, &view.observations))
+                .filter(is_wanted),
+        );
+        match rows.pop() {
+            Some(row) if has_more => last = row.name,
+            _ => break,
+        }
+    }
+    Ok(page(items, &list, |volume| volume.name.clone()))
+}
+
+fn time_ago(text: &str) -> Result<Timestamp, Failure> {
+    let age = duration::parse(text, duration::SECOND)
+        .map_err(|error| Failure::invalid(format!("no_backup_within: {error}")))?;
+    Ok(Timestamp::now().checked_sub(age).unwrap_or(Timestamp::MIN))
 }
 
 /// Get a volume with its replicas and attachments.
@@ -66,10 +88,11 @@ pub(super) async fn get(
 pub(super) async fn show_volume(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, name).await?;
+    let coverage = Coverage::load(&mut view, ctx.tenant(), std::slice::from_ref(&row)).await?;
     Ok(object(
         status,
         row.row.revision,
-        &status::volume_details(&row, &view.observations),
+        &coverage.details(&row, &view.observations),
     ))
 }
 

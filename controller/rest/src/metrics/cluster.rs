@@ -115,6 +115,8 @@ pub(crate) async fn of_leader(
         ScheduleState::Running,
         ScheduleState::Missed,
         ScheduleState::Failed,
+        ScheduleState::Paused,
+        ScheduleState::Empty,
     ];
     let count = |state| {
         schedules

@@ -75,6 +75,13 @@ metrics! {
         "99th percentile of the write pauses for the last 128 snapshots.";
     PAUSE_LONGEST: GAUGE "stor_volume_held_longest_seconds"
         "Longest write pause for a snapshot since the volume's engine started.";
+    LAST_BACKUP: GAUGE "stor_volume_last_backup_timestamp_seconds"
+        "Time of the data in the volume's last good backup.";
+    BACKUP_DUE: GAUGE "stor_volume_backup_due_timestamp_seconds"
+        "Planned time of the first scheduled backup that the volume does not have yet.";
+    MIRROR_DATA: GAUGE "stor_mirror_data_timestamp_seconds" "Time of the standby's data.";
+    MIRROR_BEHIND: GAUGE "stor_mirror_behind" "1 if the standby's data is too old.";
+    MIRROR_CONFLICT: GAUGE "stor_mirror_conflict" "1 if the mirror has two primaries.";
     IO_REQUESTS: COUNTER "stor_volume_io_requests_total"
         "Reads, writes and flushes completed for clients on the node.";
     IO_TIME: COUNTER "stor_volume_io_seconds_total"

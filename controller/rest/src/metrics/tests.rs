@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use prometheus::proto::MetricType;
-use stor_api::objects::{Check, Counters, Severity, VolumeState};
+use stor_api::objects::{Check, Counters, Mirror, MirrorState, Severity, VolumeState};
 use stor_decisions::status::volume_state_name;
 use stor_proto::satellite::{EngineCounters, LatencyHistogram, ReplicaCounters};
 
@@ -9,7 +9,7 @@ use super::cluster::{STATES, add_checks};
 use super::definitions as metric;
 use super::io::{Engine, MAX_HISTOGRAMS, Replica};
 use super::page::Page;
-use super::volumes::{VolumeSample, add_volumes};
+use super::volumes::{VolumeSample, add_mirrors, add_volumes};
 
 fn samples(page: Page) -> Vec<String> {
     let text = page.into_text();
@@ -177,6 +177,8 @@ fn page_of_ten_thousand_attached_volumes_is_bounded_and_keeps_the_slowest() {
     let volumes = names.iter().enumerate().map(|(number, name)| {
         let mut volume = attached(name, &long, if number == VOLUMES - 1 { &slow } else { &usual });
         volume.labels.push(("tenant", &long));
+        volume.last_backup = Some(jiff::Timestamp::MAX);
+        volume.backup_due = volume.last_backup;
         volume
     });
     let mut page = Page::default();
@@ -184,10 +186,30 @@ fn page_of_ten_thousand_attached_volumes_is_bounded_and_keeps_the_slowest() {
     let text = page.into_text();
     assert!(text.len() < stor_raft::MAX_RESPONSE_BODY_BYTES, "{}", text.len());
     let series = text.lines().filter(|line| !line.starts_with('#')).count();
-    assert_eq!(series, VOLUMES * (18 + 3 + 3) + MAX_HISTOGRAMS * 13 + 1);
+    assert_eq!(series, VOLUMES * (18 + 2 + 3 + 3) + MAX_HISTOGRAMS * 13 + 1);
     assert!(text.ends_with("stor_latency_histograms_omitted 58500\n"));
     assert!(text.contains(&format!(
         "stor_replica_io_latency_seconds_count{{volume=\"{}\"",
         names[VOLUMES - 1]
     )));
+}
+
+#[test]
+fn only_a_standby_reports_the_time_of_its_data() {
+    let mirrors = [MirrorState::Standby, MirrorState::Primary].map(|state| {
+        let mut mirror = Mirror::default();
+        (mirror.name, mirror.state, mirror.behind) = (state.word().into(), state, true);
+        mirror.data_time = Some("1970-01-01T00:01:00.500Z".into());
+        mirror.conflict = (state == MirrorState::Primary).then(String::new);
+        mirror
+    });
+    let mut page = Page::default();
+    add_mirrors(&mut page, &mirrors);
+    let expected = [
+        r#"stor_mirror_data_timestamp_seconds{volume="standby"} 60"#,
+        r#"stor_mirror_behind{volume="standby"} 1"#,
+        r#"stor_mirror_conflict{volume="standby"} 0"#,
+        r#"stor_mirror_conflict{volume="primary"} 1"#,
+    ];
+    assert_eq!(samples(page), expected);
 }

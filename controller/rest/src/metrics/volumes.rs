@@ -1,15 +1,18 @@
 //! The authenticated page, `/api/v1/metrics`: the volumes and tenant nodes that the caller may see.
 
-use stor_api::objects::{Counters, ReplicaState, Volume};
+use jiff::Timestamp;
+use stor_api::objects::{Counters, Mirror, MirrorState, ReplicaState, Volume};
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row;
-use stor_cluster::cluster::{ClusterError, Context};
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::mirror;
 use stor_decisions::observed::Observations;
-use stor_decisions::status;
 
 use super::definitions as metric;
 use super::io::{self, Engine};
 use super::page::{Labels, Metric, Page, saturating_sum};
+use crate::backup_coverage::{Coverage, last_backup_time};
+use crate::problem::Failure;
 
 /// The values of one volume.
 #[derive(Debug, Default)]
@@ -22,20 +25,22 @@ pub(super) struct VolumeSample<'a> {
     pub(super) is_healthy: bool,
     pub(super) is_attached: bool,
     pub(super) resync_remaining: u64,
+    pub(super) last_backup: Option<Timestamp>,
+    pub(super) backup_due: Option<Timestamp>,
     /// The counters of the serving attachment.
     pub(super) counters: Counters,
     pub(super) engines: Vec<Engine<'a>>,
 }
 
 impl<'a> VolumeSample<'a> {
-    fn new(row: &'a row::Volume, observed: &'a Observations) -> Self {
-        let volume = status::volume(row, observed);
-        let mut labels = vec![("volume", row.name.as_str())];
-        labels.extend(row.spec.tenant.as_deref().map(|tenant| ("tenant", tenant)));
+    fn new(row: &'a row::Volume, observed: &'a Observations, coverage: &Coverage) -> Self {
+        let volume = coverage.details(row, observed);
         let replicas = &volume.replicas;
         let attachment = volume.attachments.first();
         Self {
-            labels,
+            labels: labels(&row.name, row.spec.tenant.as_deref()),
+            last_backup: last_backup_time(&volume),
+            backup_due: coverage.due(&volume),
             size: volume.size_bytes,
             allocated: saturating_sum(replicas.iter().map(|replica| replica.allocated_bytes)),
             replicas: replicas.len() as u64,
@@ -54,6 +59,16 @@ impl<'a> VolumeSample<'a> {
     }
 }
 
+fn labels<'a>(volume: &'a str, tenant: Option<&'a str>) -> Labels<'a> {
+    let mut labels = vec![("volume", volume)];
+    labels.extend(tenant.map(|tenant| ("tenant", tenant)));
+    labels
+}
+
+fn unix_seconds(time: Option<Timestamp>) -> Option<u64> {
+    time?.as_second().try_into().ok()
+}
+
 pub(super) fn resync_remaining(volume: &Volume) -> u64 {
     saturating_sum(
         volume
@@ -64,12 +79,15 @@ pub(super) fn resync_remaining(volume: &Volume) -> u64 {
 }
 
 /// Returns the page for the caller. Cancel-safe.
-pub(crate) async fn page(ctx: &Context) -> Result<String, ClusterError> {
+pub(crate) async fn page(ctx: &Context) -> Result<String, Failure> {
     let mut view = ctx.read_view().await?;
     let which = ctx.tenant().map_or(VolumeFilter::All, VolumeFilter::Tenant);
     let rows = load::volumes_matching(view.rows(), which).await?;
     let mut nodes = load::nodes(view.rows()).await?;
     nodes.retain(|row| view.may_see(row.tenant.as_ref()));
+    let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
+    let mut mirrors = mirror::summaries(&mut view).await?;
+    mirrors.retain(|one| view.may_see(one.tenant.as_ref()));
     let observed = view.end();
 
     let mut page = Page::default();
@@ -78,8 +96,12 @@ pub(crate) async fn page(ctx: &Context) -> Result<String, ClusterError> {
         Some((labels, u64::from(observed.online(&row.name))))
     });
     page.integers(metric::TENANT_NODE_ONLINE, online);
-    let volumes: Vec<_> = rows.iter().map(|row| VolumeSample::new(row, &observed)).collect();
+    let volumes: Vec<_> = rows
+        .iter()
+        .map(|row| VolumeSample::new(row, &observed, &coverage))
+        .collect();
     add_volumes(&mut page, &volumes);
+    add_mirrors(&mut page, &mirrors);
     Ok(page.into_text())
 }
 
@@ -126,8 +148,32 @@ pub(super) fn add_volumes(page: &mut Page, volumes: &[VolumeSample<'_>]) {
         page.durations(metric, samples(microseconds));
         page.integers(alias, samples(microseconds));
     }
+    let times = |time: fn(&VolumeSample<'_>) -> Option<Timestamp>| {
+        volumes
+            .iter()
+            .filter_map(move |volume| Some((volume.labels.clone(), unix_seconds(time(volume))?)))
+    };
+    page.integers(metric::LAST_BACKUP, times(|volume| volume.last_backup));
+    page.integers(metric::BACKUP_DUE, times(|volume| volume.backup_due));
     let engines = volumes
         .iter()
         .flat_map(|volume| volume.engines.iter().map(move |engine| (&volume.labels, engine)));
     io::add(page, engines.collect());
+}
+
+pub(super) fn add_mirrors(page: &mut Page, mirrors: &[Mirror]) {
+    fn standby(mirror: &Mirror) -> Option<&Mirror> {
+        matches!(mirror.state, MirrorState::Syncing | MirrorState::Standby).then_some(mirror)
+    }
+    let mut add = |metric, value: fn(&Mirror) -> Option<u64>| {
+        let samples = mirrors
+            .iter()
+            .filter_map(|one| Some((labels(&one.name, one.tenant.as_deref()), value(one)?)));
+        page.integers(metric, samples);
+    };
+    add(metric::MIRROR_DATA, |one| {
+        unix_seconds(standby(one)?.data_time.as_ref()?.parse().ok())
+    });
+    add(metric::MIRROR_BEHIND, |one| Some(standby(one)?.behind.into()));
+    add(metric::MIRROR_CONFLICT, |one| Some(one.conflict.is_some().into()));
 }

@@ -33,7 +33,9 @@ pub(super) const TRANSFERS: [&str; 4] = [
 pub(super) fn plausible_values(field: &str) -> &'static [&'static str] {
     match field {
         "node" => &["s1", "s2", "k1", "s3", "g1"],
-        "volume" | "mirror" | "source" | "names" | "into" => &["db1", "db1", "db2"],
+        "mirror" => &["standby", "db1"],
+        "names" => &["standby", "db1", "db2"],
+        "volume" | "source" => &["db1", "db1", "db2"],
         "pool" => &["sp01", "sp01", "sp02"],
         "class" => &["gold", "silver"],
         "controller" => &["c1"],
