@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/targets", "/classes", "/backups", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
 /** Valid values for the placeholders that storctl would reject. */
 const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on", PROTOCOL: "iscsi" };
@@ -48,6 +48,51 @@ async function backUp(page) {
   await act(page, "Grant", { Tenant: "kc1" });
   await act(page, "Restore", { "Name of the new": "scratch-3" });
   await sees(page, "tr", /as scratch-3.*done/s);
+  await page.goto("/ui/backups/nas");
+  await sees(page, "tr", /scratch@monday\s*this/);
+  await act(page, "Restore in place", { "To confirm": "overwrite" });
+  await sees(page, "tr", /into scratch.*before-restore.*done.*downloaded/s);
+}
+
+/** Changes and runs a schedule, which takes the volume `shop` off the list of those without a backup. */
+async function protect(page) {
+  shell("storctl volume create shop 16Mi && storctl volume set shop --property kubernetes/claim=shop");
+  await page.goto("/ui/schedules/offsite");
+  await act(page, "Change", { "Time zone": "Europe/Vienna", "Volume \\(": "shop", Capture: "yes", Verify: "2" });
+  await sees(page, "dl", /Europe\/Vienna.*shop at one instant.*last 3.*every 2 runs/s);
+  await act(page, "Pause");
+  await sees(page, "h1", "offsite paused");
+  await visit(page, "paused", ["/schedules/offsite"]);
+  await act(page, "Resume");
+  await act(page, "Run now");
+  await page.goto("/ui/volumes");
+  await sees(page, "tr", /shop.*ago\s*offsite/s);
+  await page.getByLabel("Last backup").selectOption("24h");
+  await page.getByRole("link", { name: "shop" }).waitFor({ state: "detached" });
+  await sees(page, "tr", /orders-db.*none/s);
+}
+
+/** Demotes and deletes `shop`. A standby with the same volume ID then takes over, as another cluster's would. */
+async function mirror(page) {
+  await page.goto("/ui/mirrors");
+  await act(page, "Demote", { Schedule: "offsite" });
+  await sees(page, "tr", /shop\s*standby.*ago/s);
+  await visit(page, "standby", ["/mirrors", "/volumes/shop", "/mirrors/shop"]);
+  await act(page, "Delete", { "To confirm": "shop" });
+  await sees(page, ".empty", "No mirrors");
+  shell("storctl volume delete shop --snapshots --yes");
+  await act(page, "Create mirror", { Name: "shop", Remote: "nas", Source: "shop", Warn: "1h" });
+  await sees(page, "h1", "shop standby");
+  await act(page, "Promote");
+  await sees(page, ".command", "kind: PersistentVolumeClaim");
+  await act(page, "Demote", { Volumes: "shop" });
+  await sees(page, "tr", /shop\s*standby/);
+  await page.goto("/ui/actions/mirror-force?names=shop");
+  await sees(page, "#preview .steps", /shop.*(old|ago)/);
+  await inspect(page, "standby-force");
+  await page.goto("/ui/mirrors/shop");
+  await act(page, "Force promotion", { "To confirm": "force" });
+  await sees(page, "tr", /shop\s*primary/);
 }
 
 /** Fills the cluster through the console, and starts I/O. Returns the process that does it. */
@@ -93,6 +138,8 @@ async function populate(page) {
   await act(page, "Move");
   await sees(page, "tr", /replica.*(removed|leav)/i);
   await backUp(page);
+  await protect(page);
+  await mirror(page);
   shell("storctl snapshot create orders-db@nightly");
   const { nbd_uri: uri } = JSON.parse(shell("storctl volume attach orders-db --node k1 --transport socket -o json"));
   const options = "--name=load --ioengine=nbd --rw=randrw --rwmixread=70 --bs=16k --size=32m --time_based --runtime=600";
@@ -111,7 +158,9 @@ await withBrowser(async (open) => {
   try {
     await page.goto("/ui");
     await sees(page, ".card:has(h2:text('Busiest')) tr", "orders-db");
-    await visit(page, "full", [...LISTS, "/backups/nas", "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
+    await visit(page, "full", [...LISTS, "/backups/nas", "/schedules/offsite", "/mirrors/shop", "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
+    // Only a bucket has a link to this form.
+    forms.set("remote-connection", "/ui/actions/remote-connection?remote=nas&no_proxy=on&no_ca_certificates=on&virtual_hosted=no");
     for (const [id, link] of forms) {
       assert.equal((await page.goto(link)).status(), 200, link);
       await inspect(page, `action-${id}`);

@@ -9,7 +9,7 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 12] = [
+const NAVIGATION: [(&str, &str, &str); 13] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
@@ -17,6 +17,7 @@ const NAVIGATION: [(&str, &str, &str); 12] = [
     ("Classes", "/ui/classes", "classes_list"),
     ("Backups", "/ui/backups", "remotes_list"),
     ("Schedules", "/ui/schedules", "schedules_list"),
+    ("Mirrors", "/ui/mirrors", "mirrors_list"),
     ("Tenants", "/ui/tenants", "tenants_list"),
     ("Tokens", "/ui/tokens", "tokens_list"),
     ("Controllers", "/ui/controllers", "controllers_list"),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeState};
+use stor_api::objects::{ReplicaState, ScrubState, VolumeDetails, VolumeState};
 
 use crate::api::{self, Api};
 
@@ -34,6 +34,10 @@ pub(crate) struct Summary {
     pub(crate) class: String,
     pub(crate) tenant: String,
     pub(crate) created: String,
+    /// The time of the data in the last good backup.
+    pub(crate) last_backup: Option<jiff::Timestamp>,
+    pub(crate) schedules: Vec<String>,
+    pub(crate) is_standby: bool,
     /// The nodes with a replica or an attachment.
     pub(crate) nodes: Vec<String>,
     /// The name, id and properties, in lower case.
@@ -42,8 +46,9 @@ pub(crate) struct Summary {
     pub(crate) work: Option<(&'static str, f64)>,
 }
 
-impl From<Volume> for Summary {
-    fn from(volume: Volume) -> Self {
+impl From<VolumeDetails> for Summary {
+    fn from(details: VolumeDetails) -> Self {
+        let volume = details.volume;
         let mut search_text = format!("{} {}", volume.name, volume.id);
         search_text.extend(
             volume
@@ -79,6 +84,9 @@ impl From<Volume> for Summary {
             class: volume.class.unwrap_or_default(),
             tenant: volume.tenant.unwrap_or_default(),
             created: volume.created,
+            last_backup: details.last_backup.and_then(|backup| backup.created.parse().ok()),
+            schedules: details.schedules,
+            is_standby: details.standby,
             search_text,
             work: resync
                 .map(|percent| ("Resync", percent))
@@ -110,7 +118,7 @@ impl Slot {
     async fn load(&self, api: &Api) -> api::Result<Arc<[Summary]>> {
         let started = Instant::now();
         let volumes = api
-            .list_as::<Volume, Summary>("/volumes")
+            .list_as::<VolumeDetails, Summary>("/volumes")
             .await
             .map(Arc::<[Summary]>::from);
         let loaded = volumes.as_ref().ok().map(|volumes| Loaded {

@@ -19,12 +19,11 @@ pub(crate) fn word(state: &impl Serialize) -> String {
 pub(crate) fn tone(word: &str) -> &'static str {
     match word {
         "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
-        | "serving" => "good",
-        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable" => {
-            "bad"
-        }
+        | "serving" | "primary" | "standby" => "good",
+        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable"
+        | "conflict" => "bad",
         "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
-        | "running" | "queued" => "neutral",
+        | "running" | "queued" | "promoting" | "demoting" | "rejoining" => "neutral",
         _ => "warn",
     }
 }
@@ -114,7 +113,22 @@ pub(crate) fn time(value: &str) -> Markup {
     html! { time datetime=(value) { (short.as_deref().unwrap_or(value)) } }
 }
 
-/// A link to the page of a volume, node or target.
+/// How long ago a time was. The time itself is the tooltip.
+pub(crate) fn age(value: &str) -> Markup {
+    let Ok(then) = value.parse::<jiff::Timestamp>() else {
+        return text(value);
+    };
+    let seconds = (jiff::Timestamp::now().as_second() - then.as_second()).max(0);
+    let (count, unit) = match seconds {
+        ..120 => (seconds, "s"),
+        120..7200 => (seconds / 60, "min"),
+        7200..172_800 => (seconds / 3600, "h"),
+        _ => (seconds / 86_400, "days"),
+    };
+    html! { time datetime=(value) title=(value) { (count) " " (unit) " ago" } }
+}
+
+/// A link to the page of a volume, node, target, schedule or mirror.
 pub(crate) fn link(kind: &str, name: &str) -> Markup {
     html! { a href={ "/ui/" (kind) "s/" (encode(name)) } { (text(name)) } }
 }
@@ -134,6 +148,7 @@ pub(crate) fn object(path: &str) -> Markup {
             encode(name.split('@').next().unwrap_or_default())
         ),
         ["target", name] => format!("/ui/targets/{}", encode(name)),
+        ["mirror", name] => format!("/ui/mirrors/{}", encode(name)),
         ["schedule", _] => "/ui/schedules".to_owned(),
         ["remote" | "backup", ..] => "/ui/backups".to_owned(),
         ["controller", _] => "/ui/controllers".to_owned(),

@@ -2,7 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::definition::Kind::{List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text};
+use super::definition::Kind::{
+    List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text, YesNo,
+};
 use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
 
 const ON_BACKUPS: Action = Action {
@@ -64,6 +66,18 @@ fn nest_credentials(mut body: Value) -> Value {
     body
 }
 
+/// Turns each switch `no_SETTING` into the empty value that resets the setting, unless a new value was entered.
+fn reset_settings(mut body: Value) -> Value {
+    if let Some(fields) = body.as_object_mut() {
+        for name in ["endpoint", "region", "ca_certificates", "proxy"] {
+            if fields.remove(&format!("no_{name}")).is_some() {
+                fields.entry(name).or_insert_with(|| "".into());
+            }
+        }
+    }
+    body
+}
+
 pub(super) const ACTIONS: &[Action] = &[
     Action {
         id: "remote-create",
@@ -79,6 +93,14 @@ pub(super) const ACTIONS: &[Action] = &[
             required("url", "URL", Text, "", "s3://BUCKET/PREFIX or file:///PATH"),
             optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3"),
             optional("region", "Region", Text, "--region", "us-east-1"),
+            optional("proxy", "Proxy URL", Secret, "--proxy", "none"),
+            optional(
+                "virtual_hosted",
+                "Put the bucket into the host name",
+                Switch,
+                "--virtual-hosted",
+                "",
+            ),
             optional("access_key_id", "Access key ID", Secret, "--credentials-file", ""),
             optional("secret_access_key", "Secret access key", Secret, "", ""),
             SESSION_TOKEN,
@@ -128,6 +150,44 @@ pub(super) const ACTIONS: &[Action] = &[
             SESSION_TOKEN,
         ],
         body: nest_credentials,
+        ..REMOTE_CHANGE
+    },
+    Action {
+        id: "remote-connection",
+        label: "Change connection",
+        title: "Change the connection to {remote}",
+        description: "The storage nodes first check that they reach the same repository.",
+        command: "remote set {remote}",
+        fields: &[
+            optional("endpoint", "Endpoint", Text, "--endpoint", "unchanged"),
+            optional("no_endpoint", "Use Amazon S3", Switch, "--endpoint ''", ""),
+            optional("region", "Region", Text, "--region", "unchanged"),
+            optional("no_region", "Use the default region", Switch, "--region ''", ""),
+            optional(
+                "ca_certificates",
+                "CA certificates of the endpoint",
+                Pem,
+                "--endpoint-ca-file",
+                "unchanged",
+            ),
+            optional(
+                "no_ca_certificates",
+                "Use the system's certificates",
+                Switch,
+                "--no-endpoint-ca",
+                "",
+            ),
+            optional("proxy", "Proxy URL", Secret, "--proxy", "unchanged"),
+            optional("no_proxy", "Use no proxy", Switch, "--proxy ''", ""),
+            optional(
+                "virtual_hosted",
+                "Put the bucket into the host name",
+                YesNo,
+                "--virtual-hosted",
+                "unchanged",
+            ),
+        ],
+        body: reset_settings,
         ..REMOTE_CHANGE
     },
     Action {
@@ -224,6 +284,23 @@ pub(super) const ACTIONS: &[Action] = &[
         ..BACKUP_JOB
     },
     Action {
+        id: "backup-restore-into",
+        label: "Restore in place",
+        title: "Restore {volume}@{backup} into an existing volume",
+        description: "The volume must be detached. Its content is replaced, and kept in a snapshot. Only \
+                      the data that differs is downloaded.",
+        operation: "backups_restore_into",
+        request: "POST /remotes/{remote}/backups/{volume}/{backup}/restore-into",
+        command: "backup restore {volume}@{backup} --remote {remote}",
+        fields: &[
+            required("into", "Volume to overwrite", Text, "--into", "db1"),
+            OWNER,
+        ],
+        body: |form| json!({"volume": form.get("into")}),
+        confirm: Some("overwrite"),
+        ..BACKUP_JOB
+    },
+    Action {
         id: "backup-verify",
         label: "Verify",
         title: "Verify {volume}@{backup}",
@@ -248,7 +325,8 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "backup-cancel",
         label: "Cancel job",
         title: "Cancel the {kind} job of {backup}",
-        description: "The job stops. The volume of an unfinished restore is deleted.",
+        description: "The job stops. The new volume of a restore is deleted. After a restore in place, \
+                      repeat it or roll the volume back.",
         operation: "backups_cancel",
         request: "DELETE /backup-jobs/{job}",
         command: "backup cancel {job}",

@@ -1,4 +1,4 @@
-//! The actions on nodes, pools, classes, schedules, tenants, tokens and controllers.
+//! The actions on nodes, pools, classes, tenants, tokens and controllers.
 
 use super::definition::Kind::{List, NameFrom, Number, OneOf, Properties, Size, Switch, Text};
 use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
@@ -266,62 +266,6 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "class delete {class}",
         confirm: Some("{class}"),
         page: "/ui/classes",
-        ..DEFAULTS
-    },
-    Action {
-        id: "schedule-create",
-        label: "Create schedule",
-        title: "Create a schedule",
-        description: "Give one of a volume, a class, properties and the catalogue, and at least one number to keep. \
-                      With a remote, the numbers count backups.",
-        operation: "schedules_create",
-        request: "POST /schedules",
-        command: "schedule create {name}",
-        fields: &[
-            required("name", "Name", Text, "", "nightly"),
-            required("cron", "Cron expression, in UTC", Text, "--cron", "0 2 * * *"),
-            optional("volume", "Volume", Text, "--volume", "db1"),
-            optional("class", "Class", NameFrom("/classes"), "--class", "none"),
-            optional(
-                "selector",
-                "Volume properties",
-                Properties,
-                "--selector",
-                "tier=db",
-            ),
-            optional(
-                "catalogue",
-                "Back up the catalogue; the remote must have a passphrase",
-                Switch,
-                "--catalogue",
-                "",
-            ),
-            optional(
-                "remote",
-                "Remote",
-                NameFrom("/remotes"),
-                "--remote",
-                "none: snapshots only",
-            ),
-            optional("freeze", "Freeze mounted file systems", Switch, "--freeze", ""),
-            optional("keep", "Newest to keep", Number, "--keep", "0"),
-            optional("keep_daily", "Daily to keep", Number, "--keep-daily", "0"),
-            optional("keep_weekly", "Weekly to keep", Number, "--keep-weekly", "0"),
-            optional("keep_monthly", "Monthly to keep", Number, "--keep-monthly", "0"),
-        ],
-        page: "/ui/schedules",
-        ..DEFAULTS
-    },
-    Action {
-        id: "schedule-delete",
-        label: "Delete",
-        title: "Delete the schedule {schedule}",
-        description: "Its snapshots and backups are kept, and are no longer pruned.",
-        operation: "schedules_delete",
-        request: "DELETE /schedules/{schedule}",
-        command: "schedule delete {schedule}",
-        confirm: Some("{schedule}"),
-        page: "/ui/schedules",
         ..DEFAULTS
     },
     Action {

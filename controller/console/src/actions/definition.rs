@@ -18,16 +18,22 @@ pub(super) enum Kind {
     /// Bytes per second.
     Rate,
     Number,
+    /// A duration, which is sent in seconds.
+    Duration,
     /// Comma-separated values.
     List,
+    /// A list that `storctl` takes as arguments.
+    Names,
     Properties,
     /// A checkbox.
     Switch,
+    /// A switch that can also be left unchanged.
+    YesNo,
     /// One of these values.
     OneOf(&'static [&'static str]),
     /// The name of one of the objects that this API path lists.
     NameFrom(&'static str),
-    /// A password field. No page contains its value, and `storctl` takes it from a file.
+    /// A password field. No page contains its value.
     Secret,
     /// A password field that must equal the field of this name. It is not sent.
     Repeat(&'static str),
@@ -171,6 +177,10 @@ pub(super) fn quote(word: &str) -> String {
     format!("'{}'", stor_input::text::printable(word).replace('\'', r"'\''"))
 }
 
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
 impl Field {
     fn parse(&self, text: &str) -> Result<Value, String> {
         Ok(match self.kind {
@@ -187,11 +197,15 @@ impl Field {
                 .parse::<u64>()
                 .map_err(|_| format!("{text:?} is not a whole number"))?
                 .into(),
-            Kind::List => text
-                .split(',')
-                .map(str::trim)
-                .filter(|item| !item.is_empty())
-                .collect(),
+            Kind::List | Kind::Names => items(text).collect(),
+            Kind::Duration if !text.contains(char::is_alphabetic) => {
+                return Err("add a unit, as in 30m or 24h".to_owned());
+            }
+            Kind::Duration => stor_input::duration::seconds(text)
+                .map_err(|error| error.to_string())?
+                .into(),
+            Kind::YesNo if ["yes", "no"].contains(&text) => (text == "yes").into(),
+            Kind::YesNo => return Err("choose yes or no".to_owned()),
             Kind::Switch => true.into(),
             Kind::Properties => {
                 let pairs = stor_input::property::parse_list(text).and_then(stor_input::property::to_map);
@@ -252,7 +266,8 @@ impl Action {
         if !query.is_empty() {
             path.extend(["?", &query.join("&")]);
         }
-        let has_body = self.fields.iter().any(|field| !matches!(field.kind, Kind::Query));
+        let has_body =
+            method == "PATCH" || self.fields.iter().any(|field| !matches!(field.kind, Kind::Query));
         let body = has_body.then(|| (self.body)(object.into()));
         Ok((method.parse().unwrap_or_default(), path, body))
     }
@@ -270,10 +285,18 @@ impl Action {
             value => quote(value),
         };
         let mut line = format!("storctl {}", fill_with(self.command, params, word));
-        for field in self.fields.iter().filter(|field| !field.flag.is_empty()) {
+        for field in self.fields {
             match (params.get(field.name), field.kind) {
+                (names, Kind::Names) => line.extend(items(names).map(|name| format!(" {}", quote(name)))),
+                _ if field.flag.is_empty() => {}
                 ("", _) if !field.is_required => {}
                 (_, Kind::Switch) => line.extend([" ", field.flag]),
+                (value, Kind::YesNo) => {
+                    line.extend([" ", field.flag, if value == "yes" { "" } else { "=false" }]);
+                }
+                (_, Kind::Secret) if !field.flag.ends_with("-file") => {
+                    line.extend([" ", field.flag, " ", &word(field.name, "")]);
+                }
                 (_, Kind::Secret | Kind::Pem) => line.extend([" ", field.flag, " FILE"]),
                 (value, _) => line.extend([" ", field.flag, " ", &word(field.name, value)]),
             }

@@ -135,6 +135,7 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         is_required || (matches!(field.kind, Kind::Secret | Kind::Repeat(_)) && !value.is_empty());
     let choices: Option<Vec<String>> = match field.kind {
         Kind::OneOf(values) => Some(values.iter().map(ToString::to_string).collect()),
+        Kind::YesNo => Some(vec!["yes".to_owned(), "no".to_owned()]),
         Kind::NameFrom("/tenants") if session.identity.tenant.is_some() => return html! {},
         // If the list cannot be read, the name can still be typed.
         Kind::NameFrom(path) => session.api.list::<Named>(path).await.ok().map(|all| {
@@ -151,7 +152,9 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         | Kind::Size
         | Kind::Rate
         | Kind::Number
+        | Kind::Duration
         | Kind::List
+        | Kind::Names
         | Kind::Properties
         | Kind::Secret
         | Kind::Repeat(_)

@@ -4,6 +4,8 @@ mod backups;
 mod cluster;
 mod definition;
 mod form;
+mod mirrors;
+mod schedules;
 mod targets;
 mod volumes;
 
@@ -24,6 +26,8 @@ fn all() -> impl Iterator<Item = &'static Action> {
         .iter()
         .chain(cluster::ACTIONS)
         .chain(backups::ACTIONS)
+        .chain(schedules::ACTIONS)
+        .chain(mirrors::ACTIONS)
         .chain(targets::ACTIONS)
 }
 
@@ -161,6 +165,7 @@ mod tests {
         };
         for action in all() {
             let (method, path) = action.request.split_once(' ').unwrap();
+            let path = path.split('?').next().unwrap();
             let mut paths = document["paths"].as_object().unwrap().iter();
             let (_, item) = paths
                 .find(|(documented, _)| shape(documented) == shape(&format!("/api/v1{path}")))
@@ -213,6 +218,34 @@ mod tests {
             create.command(&params),
             "storctl remote create r s3://b --credentials-file FILE --passphrase-file FILE"
         );
+    }
+
+    #[test]
+    fn settings_are_reset_and_volumes_are_selected() {
+        for (id, form, body, command) in [
+            (
+                "remote-connection",
+                "remote=r&proxy=http://u:p@h&no_region=on&virtual_hosted=no",
+                json!({"proxy": "http://u:p@h", "region": "", "virtual_hosted": false}),
+                "storctl remote set r --region '' --proxy PROXY --virtual-hosted=false",
+            ),
+            (
+                "schedule-resume",
+                "schedule=s",
+                json!({"paused": false}),
+                "storctl schedule resume s",
+            ),
+            (
+                "mirror-force",
+                "names=a,+b",
+                json!({"names": ["a", "b"]}),
+                "storctl mirror promote --force a b",
+            ),
+        ] {
+            let params = Params::parse(form.as_bytes());
+            assert_eq!(action(id).request(&params).unwrap().2, Some(body));
+            assert_eq!(action(id).command(&params), command);
+        }
     }
 
     #[test]

@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
-use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Page, Remote, Schedule};
+use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Page, Remote, Schedule, Status};
 use stor_api::size;
 
-use super::settings;
+use super::schedules;
 use crate::actions::button;
 use crate::api::{self, encode};
 use crate::layout;
@@ -33,7 +33,7 @@ async fn overview_content(session: &Session) -> api::Result<Markup> {
     })
 }
 
-fn remote_link(name: &str) -> Markup {
+pub(super) fn remote_link(name: &str) -> Markup {
     html! { a href={ "/ui/backups/" (encode(name)) } { (text(name)) } }
 }
 
@@ -67,7 +67,7 @@ fn remote_table(session: &Session, remotes: &[Remote]) -> Markup {
 }
 
 /// The running jobs, the queued ones and the finished ones, each newest first.
-fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
+pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
     jobs.sort_by_cached_key(|job| {
         (
             job.state.is_finished(),
@@ -81,12 +81,17 @@ fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
         let params = [("job", job.id.as_str()), ("kind", job.kind.word()), ("backup", &backup)];
         [
             text(job.kind.word()),
-            html! { (text(&backup)) @if let Some(target) = &job.target { " as " (widgets::link("volume", target)) } },
+            html! {
+                (text(&backup))
+                @if let Some(target) = &job.target { (if job.in_place { " into " } else { " as " }) (widgets::link("volume", target)) }
+                @if let Some(snapshot) = &job.snapshot { div.muted { "previous content: " (text(snapshot)) } }
+            },
             remote_link(&job.remote),
             badge(&job.state),
             html! {
                 @if is_active && job.total_bytes > 0 { (widgets::progress(u8::try_from(percent).unwrap_or(100).into())) }
                 @if !is_active && job.uploaded_bytes > 0 { span.muted { (bytes(job.uploaded_bytes)) " uploaded " } }
+                @else if !is_active && job.downloaded_bytes > 0 { span.muted { (bytes(job.downloaded_bytes)) " downloaded " } }
                 @if let Some(reason) = &job.reason { (widgets::sentence(reason)) }
             },
             widgets::time(&job.created),
@@ -108,10 +113,7 @@ fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
 async fn schedules_card(session: &Session) -> api::Result<Markup> {
     let mut schedules: Vec<Schedule> = session.api.list("/schedules").await?;
     schedules.retain(|schedule| schedule.remote.is_some());
-    let rows = schedules
-        .iter()
-        .map(|schedule| settings::schedule_row(session, schedule));
-    let table = widgets::table(settings::SCHEDULE_COLUMNS, rows, "No schedule makes backups yet.");
+    let table = schedules::table(session, &schedules, "No schedule makes backups yet.");
     Ok(card("Schedules", button(session, "schedule-create", &[]), table))
 }
 
@@ -121,11 +123,11 @@ pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Respon
         Ok(remote) => remote,
         Err(problem) => return session.page(&name, Err(problem)),
     };
-    let has_key =
-        remote.url.as_ref().is_some_and(|url| url.starts_with("s3:")) && !remote.instance_credentials;
+    let is_s3 = remote.url.as_ref().is_some_and(|url| url.starts_with("s3:"));
     let params = [("remote", name.as_str())];
     let buttons = html! {
-        @if has_key { (button(&session, "remote-credentials", &params)) }
+        @if is_s3 { (button(&session, "remote-connection", &params)) }
+        @if is_s3 && !remote.instance_credentials { (button(&session, "remote-credentials", &params)) }
         @for id in ["remote-limit", "remote-grant"] { (button(&session, id, &params)) }
         @if !remote.tenants.is_empty() { (button(&session, "remote-revoke", &params)) }
     };
@@ -150,6 +152,11 @@ fn details(remote: &Remote) -> Markup {
         ("URL", optional(remote.url.as_ref())),
         ("Endpoint", optional(remote.endpoint.as_ref())),
         ("Region", optional(remote.region.as_ref())),
+        ("Proxy", optional(remote.proxy.as_ref())),
+        (
+            "Addressing",
+            html! { @if remote.virtual_hosted { "bucket in the host name" } },
+        ),
         (
             "Credentials",
             html! { @if remote.instance_credentials { "from each node's cloud instance" } },
@@ -171,10 +178,15 @@ async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
         path.extend(["&volume=", &encode(query.get("volume"))]);
     }
     let page: Page<Backup> = session.api.get(&path).await?;
+    // A tenant may not read the status, and sees every cluster by its ID.
+    let own = match session.identity.tenant {
+        None => session.api.get::<Status>("/status").await?.cluster_id,
+        Some(_) => String::new(),
+    };
     Ok(html! {
         (widgets::table(
-            ["Name", "Tenant", ">Size", ">Data", ">Uploaded", "Created", "Properties", ">"],
-            page.items.iter().map(|backup| backup_row(session, backup)),
+            ["Name", "Tenant", "Cluster", ">Size", ">Data", ">Uploaded", "Created", ">"],
+            page.items.iter().map(|backup| backup_row(session, backup, &own)),
             "No backups found.",
         ))
         nav.pager aria-label="Pages" {
@@ -184,7 +196,7 @@ async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
     })
 }
 
-fn backup_row(session: &Session, backup: &Backup) -> [Markup; 8] {
+fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup; 8] {
     let params = [
         ("remote", backup.remote.as_str()),
         ("volume", &backup.volume),
@@ -194,20 +206,25 @@ fn backup_row(session: &Session, backup: &Backup) -> [Markup; 8] {
     let is_readable = backup.error.is_none();
     let amount = |value| html! { @if is_readable { (size::format(value)) } };
     [
-        text(format!("{}@{}", backup.volume, backup.name)),
+        html! {
+            (text(format!("{}@{}", backup.volume, backup.name)))
+            @for problem in backup.error.iter().chain(&backup.damage) { div { (badge(&"error")) " " (widgets::sentence(problem)) } }
+            div { (widgets::properties(&backup.properties)) }
+        },
         optional(backup.tenant.as_ref()),
+        html! { @if is_readable { span title=(backup.cluster_id) {
+            @if backup.cluster_id == own_cluster { "this" } @else { (text(backup.cluster_id.rsplit('-').next().unwrap_or_default())) }
+        } } },
         amount(backup.size_bytes),
         amount(backup.data_bytes),
         amount(backup.uploaded_bytes),
         widgets::time(&backup.created),
         html! {
-            @if let Some(error) = &backup.error { (badge(&"error")) " " (widgets::sentence(error)) }
-            @if let Some(damage) = &backup.damage { (badge(&"error")) " " (widgets::sentence(damage)) }
-            (widgets::properties(&backup.properties))
-        },
-        html! {
-            @if is_readable && backup.volume != CATALOGUE_VOLUME { (button(session, "backup-restore", &params)) }
-            @for id in ["backup-verify", "backup-delete"] { (button(session, id, &params)) }
+            @if is_readable && backup.volume != CATALOGUE_VOLUME {
+                (button(session, "backup-restore", &params))
+                (button(session, "backup-restore-into", &[&params[..], &[("into", backup.volume.as_str())]].concat()))
+            }
+            div { @for id in ["backup-verify", "backup-delete"] { (button(session, id, &params)) } }
         },
     ]
 }

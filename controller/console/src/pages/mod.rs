@@ -2,8 +2,10 @@
 
 pub(crate) mod backups;
 pub(crate) mod logs;
+pub(crate) mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod overview;
+pub(crate) mod schedules;
 pub(crate) mod settings;
 pub(crate) mod targets;
 pub(crate) mod volume;

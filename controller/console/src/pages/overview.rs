@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, Volume, VolumeState};
+use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, VolumeDetails, VolumeState};
 
 use super::{logs, settings};
 use crate::actions::button;
@@ -85,7 +85,14 @@ async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary>
     let mut volumes = Vec::new();
     for name in names.into_iter().take(ROWS) {
         let path = format!("/volumes/{}", api::encode(name));
-        volumes.extend(session.api.get::<Volume>(&path).await.ok().map(Summary::from));
+        volumes.extend(
+            session
+                .api
+                .get::<VolumeDetails>(&path)
+                .await
+                .ok()
+                .map(Summary::from),
+        );
     }
     volumes
 }

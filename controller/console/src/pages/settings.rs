@@ -1,9 +1,9 @@
-//! The lists of classes, schedules, tenants, tokens and controllers.
+//! The lists of classes, tenants, tokens and controllers.
 
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{ClassDetails, Controller, ControllerRole, Schedule, Tenant, Token};
+use stor_api::objects::{ClassDetails, Controller, ControllerRole, Tenant, Token};
 use stor_api::size;
 
 use crate::actions::button;
@@ -64,54 +64,6 @@ pub(crate) async fn classes(session: Session) -> Response {
         ]
     };
     list.page(&session, row).await
-}
-
-pub(super) const SCHEDULE_COLUMNS: [&str; 10] = [
-    "Name",
-    "Cron (UTC)",
-    "Target",
-    "Remote",
-    "Keep",
-    "State",
-    ">Volumes",
-    ">Snapshots",
-    "Next run",
-    ">",
-];
-
-pub(super) fn schedule_row(session: &Session, schedule: &Schedule) -> [Markup; 10] {
-    let failure = schedule
-        .failures
-        .first()
-        .map(|one| format!("{}: {}", one.volume, one.reason));
-    let reason = failure.as_ref().or(schedule.missed.as_ref());
-    [
-        text(&schedule.name),
-        html! { code { (schedule.cron) } },
-        html! { (text(schedule.target.to_string())) @if schedule.freeze { " " span.muted { "with freeze" } } },
-        optional(schedule.remote.as_ref()),
-        text(schedule.describe_retention()),
-        html! { (badge(&schedule.state)) @if let Some(reason) = reason { " " span.muted { (text(reason)) } } },
-        number(schedule.volumes),
-        number(schedule.snapshots),
-        schedule
-            .next_run
-            .as_deref()
-            .map_or_else(|| text("never"), widgets::time),
-        button(session, "schedule-delete", &[("schedule", &schedule.name)]),
-    ]
-}
-
-pub(crate) async fn schedules(session: Session) -> Response {
-    let list = List {
-        title: "Schedules",
-        path: "/schedules",
-        create: "schedule-create",
-        columns: SCHEDULE_COLUMNS,
-        empty: "No schedules yet. A schedule takes snapshots or backups at fixed times and deletes its old ones.",
-    };
-    list.page(&session, |schedule| schedule_row(&session, schedule))
-        .await
 }
 
 /// The use of the quotas for size, volumes and snapshots.

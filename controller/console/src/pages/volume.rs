@@ -9,7 +9,7 @@ use stor_api::objects::{
 };
 use stor_api::size;
 
-use super::logs;
+use super::{backups, logs};
 use crate::actions::button;
 use crate::api::{self, encode};
 use crate::chart;
@@ -39,11 +39,18 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         @if !volume.reason.is_empty() && volume.state != VolumeState::Healthy {
             p class={ "notice " (tone(&state)) } { (widgets::sentence(&volume.reason)) }
         }
+        @if let Some((reason, remedy)) = volume.attach_obstacle() {
+            p.notice.warn {
+                (widgets::sentence(&format!("Cannot be attached, because {reason}: {remedy}. ")))
+                @if volume.standby && session.may("mirrors_get") { "See the mirror " (link("mirror", name)) "." }
+            }
+        }
         (damage(session, &volume))
         div.columns.wide-first {
             (card("Attachments and replicas", button(session, "replica-add", &params), diagram(session, &volume)))
             (card("Details", html! { @for id in ["volume-checksums", "volume-properties"] { (button(session, id, &params)) } }, details(&volume)))
         }
+        (card("Backups", "", backup_facts(session, &volume)))
         (chart::all(&io))
         (card("Snapshots", button(session, "snapshot-create", &params), snapshot_table(session, &snapshots)))
         (card("Export", html! {}, html! {
@@ -52,6 +59,19 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         }))
         (events)
     })
+}
+
+fn backup_facts(session: &Session, volume: &VolumeDetails) -> Markup {
+    let last = html! { @if let Some(backup) = &volume.last_backup {
+        (text(&backup.name)) " in " (backups::remote_link(&backup.remote)) ", " (widgets::age(&backup.created))
+    } @else { "None" } };
+    let schedules = html! {
+        @for name in &volume.schedules {
+            @if session.may("schedules_get") { (link("schedule", name)) } @else { (text(name)) } " "
+        }
+        @if volume.schedules.is_empty() { "None" }
+    };
+    widgets::facts(&[("Last backup", last), ("Schedules", schedules)])
 }
 
 fn damage(session: &Session, volume: &VolumeDetails) -> Markup {

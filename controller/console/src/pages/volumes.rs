@@ -26,6 +26,9 @@ const STATES: [VolumeState; 8] = [
     VolumeState::Healthy,
 ];
 
+/// The choices of the filter for volumes without a recent backup.
+const BACKUP_AGES: [&str; 4] = ["1h", "24h", "7d", "30d"];
+
 /// The filters that links from other pages set.
 const LINKED_FILTERS: [&str; 3] = ["node", "class", "tenant"];
 
@@ -59,12 +62,15 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
         .find(|state| widgets::word(state) == query.get("state"));
     let [node, class, tenant] = LINKED_FILTERS.map(|name| query.get(name));
     let attached = query.get("attached");
+    let max_age = stor_input::duration::seconds(query.get("no_backup_within")).ok();
+    let since = max_age.map(|age| jiff::Timestamp::now().as_second().saturating_sub_unsigned(age));
     let matches = |volume: &&Summary| {
         search
             .split_whitespace()
             .all(|word| volume.search_text.contains(word))
             && state.is_none_or(|state| volume.state == state)
             && (attached.is_empty() || volume.attached.is_empty() == (attached == "no"))
+            && since.is_none_or(|since| lacks_backup(volume, since))
             && (node.is_empty() || volume.nodes.iter().any(|one| one == node))
             && (class.is_empty() || volume.class == class)
             && (tenant.is_empty() || volume.tenant == tenant)
@@ -75,6 +81,7 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
         "size" => selected.sort_by_key(|volume| volume.size_bytes),
         "class" => selected.sort_by_key(|volume| &volume.class),
         "tenant" => selected.sort_by_key(|volume| &volume.tenant),
+        "last backup" => selected.sort_by_key(|volume| volume.last_backup),
         "created" => selected.sort_by_key(|volume| &volume.created),
         _ => {}
     }
@@ -82,6 +89,21 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
         selected.reverse();
     }
     selected
+}
+
+/// Whether the volume needs backups, and has none of data from after the Unix time `since`.
+fn lacks_backup(volume: &Summary, since: i64) -> bool {
+    !volume.is_standby
+        && volume.state != VolumeState::Deleting
+        && volume.last_backup.is_none_or(|time| time.as_second() < since)
+}
+
+fn last_backup(volume: &Summary) -> Markup {
+    match volume.last_backup {
+        _ if volume.is_standby => widgets::badge(&"standby"),
+        Some(time) => widgets::age(&time.to_string()),
+        None => html! { span.muted { "none" } },
+    }
 }
 
 fn filters(query: &Params) -> Markup {
@@ -97,6 +119,10 @@ fn filters(query: &Params) -> Markup {
                 @for (value, label) in [("", "Attached or not"), ("yes", "Attached"), ("no", "Detached")] {
                     option value=(value) selected[value == query.get("attached")] { (label) }
                 }
+            }
+            select name="no_backup_within" aria-label="Last backup" {
+                option value="" { "Backed up or not" }
+                @for age in BACKUP_AGES { option value=(age) selected[age == query.get("no_backup_within")] { "No backup within " (age) } }
             }
             @for name in LINKED_FILTERS.into_iter().filter(|name| !query.get(name).is_empty()) {
                 label.switch { input type="checkbox" name=(name) value=(query.get(name)) checked; (name) " " (text(query.get(name))) }
@@ -121,6 +147,8 @@ fn results(volumes: &[Summary], query: &Params) -> Markup {
             html! { @for node in &volume.attached { (link("node", node)) " " } },
             text(&volume.class),
             text(&volume.tenant),
+            last_backup(volume),
+            widgets::chips(&volume.schedules),
             widgets::time(&volume.created),
         ]
     });
@@ -147,6 +175,8 @@ fn results(volumes: &[Summary], query: &Params) -> Markup {
         (text("Attached to"), false),
         sortable("Class"),
         sortable("Tenant"),
+        sortable("Last backup"),
+        (text("Schedules"), false),
         sortable("Created"),
     ];
     let empty = if volumes.is_empty() {
@@ -187,6 +217,13 @@ mod tests {
             nodes: vec![format!("s{}", index % 2)],
             search_text: format!("v{index:05} app=a{}", index % 10),
             work: None,
+            last_backup: match index {
+                0..10 => None,
+                10..20 => Some(jiff::Timestamp::UNIX_EPOCH),
+                _ => Some(jiff::Timestamp::MAX),
+            },
+            schedules: Vec::new(),
+            is_standby: index == 0,
         };
         (0..10_000).map(volume).collect()
     }
@@ -198,6 +235,7 @@ mod tests {
             ("", 10_000, "v00000"),
             ("search=APP%3Da3+v001", 10, "v00103"),
             ("state=degraded&sort=-name", 10, "v09007"),
+            ("no_backup_within=24h&sort=-last+backup", 19, "v00019"),
             ("sort=state", 10_000, "v00007"),
             ("node=s1&sort=-size&attached=no", 5000, "v09999"),
         ] {

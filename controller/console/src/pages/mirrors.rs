@@ -1,0 +1,142 @@
+//! The list of mirrors, and the page of one.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::kubernetes::CLAIM;
+use stor_api::objects::{BackupJob, Mirror, MirrorState};
+
+use super::{backups, logs};
+use crate::actions::button;
+use crate::api::{self, encode};
+use crate::session::Session;
+use crate::widgets::{self, badge, card, link, number, optional, sentence, text};
+
+fn state(mirror: &Mirror) -> Markup {
+    html! {
+        (badge(&mirror.state))
+        @if mirror.behind { " " (badge(&"behind")) }
+        @if mirror.conflict.is_some() { " " (badge(&"conflict")) }
+    }
+}
+
+/// What a forced promotion would continue from. A primary has newer data than that.
+fn data_age(mirror: &Mirror) -> Markup {
+    match (mirror.state, &mirror.data_time) {
+        (MirrorState::Primary | MirrorState::Demoting | MirrorState::Rejoining, _) => html! {},
+        (_, Some(time)) => widgets::age(time),
+        (_, None) => text("no complete copy"),
+    }
+}
+
+/// The manifests of the primaries that had a claim.
+fn manifests(mirrors: &[Mirror]) -> Markup {
+    let yaml: String = mirrors
+        .iter()
+        .filter(|mirror| mirror.state == MirrorState::Primary && mirror.properties.contains_key(CLAIM))
+        .map(Mirror::manifests)
+        .collect();
+    html! { @if !yaml.is_empty() {
+        (card("Kubernetes manifests", "", html! {
+            p.muted { "After a promotion, apply these to bind the claims to their volumes." }
+            (widgets::command(&yaml))
+        }))
+    } }
+}
+
+pub(crate) async fn list(session: Session) -> Response {
+    let row = |mirror: &Mirror| {
+        [
+            link("mirror", &mirror.name),
+            html! { (state(mirror)) " " span.muted { (optional(mirror.reason.as_ref())) } },
+            data_age(mirror),
+            backups::remote_link(&mirror.remote),
+            text(&mirror.source),
+            optional(mirror.group.as_ref()),
+            optional(mirror.tenant.as_ref()),
+            widgets::bytes(mirror.size_bytes),
+        ]
+    };
+    let columns = [
+        "Name",
+        "State",
+        "Data from",
+        "Remote",
+        "Source",
+        "Schedule",
+        "Tenant",
+        ">Size",
+    ];
+    let empty = "No mirrors yet. A mirror keeps a standby copy of another cluster's volume.";
+    let actions = [
+        "mirror-create",
+        "mirror-demote",
+        "mirror-promote",
+        "mirror-force",
+        "mirror-rejoin",
+    ];
+    let content = session.api.list("/mirrors").await.map(|mirrors: Vec<Mirror>| {
+        html! {
+            (widgets::heading("Mirrors", html! { @for id in actions { (button(&session, id, &[])) } }))
+            section.card { (widgets::table(columns, mirrors.iter().map(row), empty)) }
+            (manifests(&mirrors))
+        }
+    });
+    session.page("Mirrors", content)
+}
+
+pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {
+    session.page(&name, content(&session, &name).await)
+}
+
+async fn content(session: &Session, name: &str) -> api::Result<Markup> {
+    let mirror: Mirror = session.api.get(&format!("/mirrors/{}", encode(name))).await?;
+    let job: Option<BackupJob> = match &mirror.job {
+        // The job may have been removed since.
+        Some(id) => session
+            .api
+            .get(&format!("/backup-jobs/{}", encode(id)))
+            .await
+            .ok(),
+        None => None,
+    };
+    let events = logs::events_card(session, &format!("volume/{name}")).await?;
+    let actions: &[&str] = match mirror.state {
+        MirrorState::Primary => &["mirror-demote", "mirror-rejoin"],
+        _ if mirror.conflict.is_some() => &["mirror-force", "mirror-rejoin"],
+        _ => &["mirror-promote", "mirror-force"],
+    };
+    let buttons = html! {
+        @for id in actions { (button(session, id, &[("names", name)])) }
+        @if mirror.snapshot.is_some() { (button(session, "volume-clone", &[("volume", name)])) }
+        (button(session, "mirror-delete", &[("mirror", name)]))
+    };
+    let max_age = mirror.max_age_seconds.map(|seconds| format!("{seconds} s"));
+    let facts = [
+        ("Volume", link("volume", name)),
+        ("Remote", backups::remote_link(&mirror.remote)),
+        ("Source", text(&mirror.source)),
+        ("Schedule", optional(mirror.group.as_ref())),
+        ("Tenant", optional(mirror.tenant.as_ref())),
+        ("Generation", number(mirror.generation)),
+        ("Data from", data_age(&mirror)),
+        ("Maximum age", optional(max_age.as_ref())),
+        ("Last applied backup", optional(mirror.backup.as_ref())),
+        (
+            "Time of that backup",
+            mirror.data_time.as_deref().map(widgets::time).unwrap_or_default(),
+        ),
+        ("Snapshot", optional(mirror.snapshot.as_ref())),
+        ("Diverged data", optional(mirror.diverged_snapshot.as_ref())),
+        ("Created", widgets::time(&mirror.created)),
+    ];
+    Ok(html! {
+        (widgets::heading(html! { (text(name)) " " (state(&mirror)) }, buttons))
+        @if let Some(conflict) = &mirror.conflict { p.notice.bad { (sentence(conflict)) } }
+        @for warning in mirror.reason.iter().chain(&mirror.warnings) { p.notice.warn { (sentence(warning)) } }
+        (card("Details", "", widgets::facts(&facts)))
+        @if let Some(job) = job { (card("Job", "", backups::job_table(session, vec![job]))) }
+        (manifests(std::slice::from_ref(&mirror)))
+        (events)
+    })
+}
