@@ -173,6 +173,17 @@ impl Subject {
             }
             Action::ChangeSchedule(args) => named(&args.name, format!(" paused={}", args.spec.paused)),
             Action::RequestScheduleRun(args) => named(&args.run.snapshot_name, String::new()),
+            Action::RestoreInPlace(args) => volume(
+                &args.volume,
+                format!(" from {} in {}", args.record.description.backup, args.remote),
+            ),
+            Action::CreateMirror(args) => {
+                named(&args.new.name, format!(" of {} in {}", args.source, args.remote))
+            }
+            Action::SwitchMirrors(args) => {
+                let names: Vec<_> = args.volumes.iter().map(|one| &*one.name).collect();
+                named(args.switch.word(), format!(" {}", names.join(" ")))
+            }
             Action::ChangeTarget(args) => named(&args.spec.name, String::new()),
             Action::MoveTarget(args) => named(&args.name, format!(" to {}", args.to)),
             Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),

@@ -4,14 +4,14 @@
 //!   queued <----> running on a node ----> ended, with a result
 //! ```
 //!
-//! A restore has no node of its own: every node with a replica of the new volume works on it. It ends in the
+//! A restore to a new volume has no node of its own: every node with a replica works on it. It ends in the
 //! transaction in which that volume becomes available or is deleted, so an unfilled volume always has its job.
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_api::objects::BackupJobKind;
 use stor_backup::BackupName;
-use stor_backup::job::Task;
+use stor_backup::job::{Overwrite, Task};
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
@@ -56,6 +56,16 @@ pub struct Job {
     pub result: Option<JobResult>,
 }
 
+impl Job {
+    /// The task, if it is a restore into an existing volume.
+    pub fn overwrite(&self) -> Option<&Overwrite> {
+        match &self.task {
+            Task::Overwrite(task) => Some(task),
+            _ => None,
+        }
+    }
+}
+
 /// A backup in which a verification or a restore has found damage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
@@ -75,7 +85,7 @@ pub struct Damage {
 pub fn kind_of(task: &Task) -> BackupJobKind {
     match task {
         Task::Backup(_) => BackupJobKind::Backup,
-        Task::Restore { .. } => BackupJobKind::Restore,
+        Task::Restore { .. } | Task::Overwrite(_) => BackupJobKind::Restore,
         Task::Verify(_) => BackupJobKind::Verify,
         Task::Delete(_) => BackupJobKind::Delete,
     }

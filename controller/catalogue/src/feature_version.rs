@@ -88,6 +88,9 @@ pub const TARGETS: u32 = 15;
 /// remote can have a proxy. The last backup of each volume is recorded, and routine work records no events.
 pub const SCHEDULE_CONTROLS: u32 = 16;
 
+/// A backup can be restored into an existing volume, and a volume can be mirrored.
+pub const MIRRORS: u32 = 16;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -149,6 +152,11 @@ impl Action {
             | Self::MoveTarget(_)
             | Self::AdvanceTarget(_)
             | Self::DeleteTarget(_) => TARGETS,
+            Self::RestoreInPlace(_)
+            | Self::CreateMirror(_)
+            | Self::SwitchMirrors(_)
+            | Self::AdvanceMirrors(_)
+            | Self::DeleteMirror { .. } => MIRRORS,
             Self::ReplicaSlow(_) => SLOW_REPLICAS,
             Self::ExpireNode(_) => NODE_EXPIRY,
             Self::SetAnnotation(_) | Self::DeleteAnnotation(_) => ANNOTATIONS,

@@ -75,6 +75,8 @@ pub enum Kind {
     Network,
     /// A volume's export over iSCSI or NVMe/TCP.
     Target,
+    /// A mirror.
+    Mirror,
 }
 
 impl Kind {
@@ -100,6 +102,7 @@ impl Kind {
             Self::Annotation => "annotation",
             Self::Network => "network",
             Self::Target => "target",
+            Self::Mirror => "mirror",
         }
     }
 }

@@ -181,6 +181,10 @@ pub struct Volume {
     pub protected: bool,
     /// The target that exports the volume. Only its commands attach and detach the volume for users.
     pub target: Option<String>,
+    /// The volume follows another cluster, so users can neither attach nor change it.
+    pub standby: bool,
+    /// A restore into the volume that is running or has not completed.
+    pub restore: Option<Box<RestoreState>>,
     /// Sector size and encryption.
     pub format: crate::command::VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.
@@ -287,6 +291,11 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// The unfinished job that overwrites the volume.
+    pub fn restore_job(&self) -> Option<Uuid> {
+        self.restore.as_ref()?.job
+    }
+
     /// Whether its replicas should have checksums.
     pub fn has_checksums(&self) -> bool {
         self.checksums.is_some_and(|phase| phase != ChecksumPhase::Off)
@@ -505,3 +514,27 @@ words!(ReplicaPhase { Creating = "creating", Ready = "ready", Deleting = "deleti
 words!(EvacuationMode { Drain = "drain", Lost = "lost" });
 words!(Purpose { User = "user", Maintenance = "healing" });
 words!(ChecksumPhase { Off = "off", Converting = "converting", On = "on" });
+
+/// The state of a restore into an existing volume. It is stored as JSON.
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct RestoreState {
+    /// The job, until it fails.
+    pub job: Option<Uuid>,
+    /// ID and name of the snapshot with the previous content.
+    pub previous: Option<(SnapshotId, String)>,
+    /// The volume may differ from that snapshot.
+    pub has_written: bool,
+}
+
+impl RestoreState {
+    /// How to make the volume usable after a failure.
+    pub fn remedy(&self, volume: &str) -> String {
+        let back = self.previous.as_ref().map(|(_, name)| {
+            format!(", or return to the previous content with storctl snapshot rollback {volume}@{name}")
+        });
+        format!(
+            "run storctl backup restore BACKUP --into {volume}{}",
+            back.unwrap_or_default()
+        )
+    }
+}

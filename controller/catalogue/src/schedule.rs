@@ -37,9 +37,16 @@ pub struct Schedule {
     pub cursor: Option<String>,
     /// When the schedule was last resumed or given other times. No run is planned before it.
     pub replanned: Option<String>,
+    /// The end of the cluster's ID, if another cluster may back up the same volume to the schedule's remote.
+    pub site: Option<String>,
 }
 
 impl Schedule {
+    /// [`Self::covers`] for a row.
+    pub fn covers_volume(&self, volume: &crate::row::Volume) -> bool {
+        self.covers(&volume.name, volume.spec.class.as_deref(), &volume.properties)
+    }
+
     /// Whether a volume belongs to the schedule, by the same rule as in [`target_volumes`].
     pub fn covers(&self, name: &str, class: Option<&str>, properties: &BTreeMap<String, String>) -> bool {
         let is_targeted = match &self.spec.target {
@@ -122,6 +129,7 @@ impl FromRow<'_, SqliteRow> for Schedule {
             run: json(row, "run")?,
             cursor: row.try_get("cursor")?,
             replanned: row.try_get("replanned")?,
+            site: row.try_get("site")?,
         })
     }
 }

@@ -11,6 +11,7 @@ macro_rules! statements {
     };
 }
 
+pub(crate) mod mirrors;
 pub(crate) mod schedules;
 
 statements! {
@@ -303,6 +304,7 @@ statements! {
         CROSS JOIN snapshots n ON n.id = k.snapshot WHERE k.volume = v.id AND c.phase = 'ready') AS snapshot_checks, \
         v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
+        COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
         v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
@@ -533,9 +535,11 @@ statements! {
     COUNT_SNAPSHOT_REPAIR = "UPDATE scrubs SET repaired_snapshots = repaired_snapshots + 1 WHERE volume = ?";
 
     /// `?1` is a name, or NULL for all schedules.
-    SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned FROM schedules \
+    SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
+        (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
-    SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned FROM schedules \
+    SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
+        (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE id = ?";
     INSERT_SCHEDULE = "INSERT INTO schedules (id, name, spec, created, revision) VALUES (?, ?, ?, ?, ?)";
     DELETE_SCHEDULE = "DELETE FROM schedules WHERE id = ?";
@@ -618,7 +622,7 @@ statements! {
     /// The unfinished restores, and the other unfinished jobs that have a node.
     RUNNING_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs INDEXED BY backup_jobs_queue \
-        WHERE ended IS NULL AND (node IS NOT NULL OR kind = 'restore') ORDER BY id";
+        WHERE ended IS NULL AND (node IS NOT NULL OR target IS NOT NULL) ORDER BY id";
     BACKUP_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs WHERE ended IS NULL AND node = ? ORDER BY id";
     /// The oldest `?2` restores for which node `?1` has a replica to fill.
@@ -631,9 +635,9 @@ statements! {
     /// Up to `?2` queued jobs after `?1` that wait for no other job. A volume's backups start in order. Only one
     /// job at a time changes its backups in a remote, and none deletes a backup that is being read.
     READY_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
-        FROM backup_jobs j WHERE ended IS NULL AND node IS NULL AND kind <> 'restore' AND id > ?1 \
+        FROM backup_jobs j WHERE ended IS NULL AND node IS NULL AND target IS NULL AND id > ?1 \
         AND NOT EXISTS (SELECT 1 FROM backup_jobs o WHERE o.ended IS NULL AND o.volume = j.volume \
-        AND o.remote = j.remote AND (j.kind <> 'verify' AND o.kind <> 'verify' AND o.node IS NOT NULL \
+        AND o.remote = j.remote AND (j.kind IN ('backup', 'delete') AND o.kind IN ('backup', 'delete') AND o.node IS NOT NULL \
         OR j.kind = 'backup' AND o.kind = 'backup' AND o.id < j.id \
         OR j.kind = 'delete' AND o.kind IN ('restore', 'verify') AND instr(j.snapshots, o.snapshots))) \
         AND NOT (j.kind = 'delete' AND (EXISTS (SELECT 1 FROM backup_jobs o WHERE o.schedule = j.schedule \
@@ -680,7 +684,7 @@ statements! {
     /// `?` is a JSON list of volume ids. The sixth column lists the replicas of a steady volume, and is NULL for
     /// any other.
     OUTLINES = "SELECT i.value, v.id IS NOT NULL, v.epoch, v.config, v.owner, \
-        CASE WHEN v.phase = 'available' AND v.doubt = 0 AND v.retired = 0 AND v.grow_to IS NULL \
+        CASE WHEN v.phase = 'available' AND v.doubt = 0 AND v.retired = 0 AND v.grow_to IS NULL AND v.restore IS NULL \
         AND IIF(v.owner IS NULL, a.volume IS NULL, a.purpose = 'user' AND a.detaching = 0) \
         AND NOT EXISTS (SELECT 1 FROM guests WHERE volume = v.id) \
         AND v.checksums IS NOT 'converting' AND v.damage = '{}' \

@@ -8,6 +8,7 @@
 pub mod checksums;
 pub mod drbd_device;
 pub mod freeze;
+pub mod mirror;
 pub mod observed;
 pub mod offline_use;
 pub mod placement;

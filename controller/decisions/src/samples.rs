@@ -31,6 +31,8 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         unformatted: false,
         deletion_deferred: false,
         protected: false,
+        standby: false,
+        restore: None,
         target: None,
         has_import: false,
         rolling_back: false,

@@ -149,6 +149,7 @@ impl Failure {
             | Kind::Controller
             | Kind::Remote
             | Kind::Target
+            | Kind::Mirror
             | Kind::Backup
             | Kind::Token => {
                 format!("run `storctl {} list` to see what exists", kind.word())
@@ -375,7 +376,7 @@ impl From<Rejected> for Failure {
                 | Kind::BackupJob
                 | Kind::Transfer
                 | Kind::Tenant
-                | Kind::Target
+                | Kind::Target | Kind::Mirror
                 | Kind::Class
                 | Kind::Volume
                 | Kind::Snapshot
@@ -407,13 +408,13 @@ impl From<Rejected> for Failure {
                         "retry when the operation that uses the snapshot has finished".to_owned()
                     }
                     Kind::Remote => {
-                        "delete its schedules, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
+                        "delete its schedules and mirrors, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
                     }
                     Kind::Class
                     | Kind::Backup
                     | Kind::Annotation
                     | Kind::Network
-                    | Kind::Target
+                    | Kind::Target | Kind::Mirror
                     | Kind::BackupJob
                     | Kind::Transfer
                     | Kind::Attachment

@@ -1,12 +1,14 @@
 //! The record of a backup: the object that names and describes it. A backup is complete once its record exists.
 
+pub mod lineage;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::lineage::{Alias, Group, Lineage};
+use self::lineage::{Alias, Group, Lineage};
 
 /// The names that identify a backup in its repository.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]

@@ -65,6 +65,13 @@ impl Apply<'_> {
             }
         }
         let row = self.store_row(&volume, row).await?;
+        if volume.standby || volume.restore.is_some() {
+            // An update must not build on what the volume has just lost.
+            self.mark_written(&volume).await?;
+        }
+        if let Some(job) = volume.restore_job() {
+            Box::pin(self.cancel_backup_job(job)).await?;
+        }
         let message = format!(
             "Volume {} continues from the older data of its replica on node {node}; later writes are lost.",
             volume.name

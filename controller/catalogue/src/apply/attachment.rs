@@ -6,6 +6,7 @@ use stor_replication::volume_row::{Change, VolumeRow, decide};
 use super::deferred_delete::ensure_not_deleted;
 use super::multi_attach::still_detaching;
 use super::node::count;
+use super::restore_in_place::ensure_consistent;
 use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume_settings::initializes;
@@ -59,6 +60,9 @@ impl Apply<'_> {
                 }
                 .into());
             }
+        }
+        if attach.purpose == Purpose::User {
+            ensure_consistent(&volume)?;
         }
         // An exclusive attach fences all previous engines, including the node's own, so it need not wait.
         let keeps_others = attach.shared || !volume.secondaries.is_empty() && !attach.force;

@@ -10,7 +10,7 @@ use super::backup_request::subjects;
 use super::{Apply, ApplyError, ApplyResult, Severity, json};
 use crate::backup::{self, Job};
 use crate::command::{JobEnd, JobResult};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS};
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -50,6 +50,9 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        if let (Task::Overwrite(task), Some(node)) = (&mut job.task, to) {
+            self.bind_overwrite(task, node).await?;
+        }
         // This flag is known only once the snapshot has been taken.
         if let Task::Backup(description) = &mut job.task {
             description.unformatted = self
@@ -74,6 +77,13 @@ impl Apply<'_> {
         if self.feature_version >= BACKUP_CHECKS && !self.dry_run {
             self.update_backup_damage(&job, end).await?;
         }
+        if end.found_rival
+            && self.feature_version >= MIRRORS
+            && !self.dry_run
+            && let Some(volume) = load::volume(self.conn, VolumeId(subjects(&job.task).0)).await?
+        {
+            self.record_rival(&volume, &job.remote).await?;
+        }
         if end.discard {
             self.discard_upload(&job).await?;
         }
@@ -90,12 +100,17 @@ impl Apply<'_> {
     /// Records the damage that a job has found, or forgets that of a backup that is now intact or deleted.
     async fn update_backup_damage(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<()> {
         match (&job.task, &end.result.error) {
-            (Task::Verify(record) | Task::Restore { record, .. }, Some(reason)) if end.found_damage => {
+            (Task::Verify(_) | Task::Restore { .. } | Task::Overwrite(_), Some(reason))
+                if end.found_damage =>
+            {
+                let Some(source) = job.task.description() else {
+                    return Ok(());
+                };
                 sqlx::query(sql::SET_BACKUP_DAMAGE)
                     .bind(&job.remote)
                     .bind(json(&job.backup)?)
-                    .bind(record.description.volume_id.to_string())
-                    .bind(record.description.snapshot_id.to_string())
+                    .bind(source.volume_id.to_string())
+                    .bind(source.snapshot_id.to_string())
                     .bind(reason)
                     .execute(&mut *self.conn)
                     .await?;
@@ -171,6 +186,10 @@ impl Apply<'_> {
                 self.update_recent_backups(job, result).await?;
                 self.update_schedule_checks(job, result).await?;
             }
+            if let Some(task) = job.overwrite() {
+                self.end_overwrite(task, result.error.is_none()).await?;
+            }
+            Box::pin(self.update_mirror(job, result)).await?;
             self.update_schedule(job, result).await
         }
     }
@@ -212,6 +231,9 @@ impl Apply<'_> {
     async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let stored = JobResult {
             finished: self.at.to_owned(),
+            downloaded_bytes: result
+                .downloaded_bytes
+                .filter(|_| self.feature_version >= MIRRORS),
             ..result.clone()
         };
         sqlx::query(sql::END_BACKUP_JOB)
@@ -237,7 +259,7 @@ impl Apply<'_> {
         let (kind, verb) = match &job.task {
             Task::Backup(_) if is_repeated => ("backup-created", "already complete, so nothing was copied"),
             Task::Backup(_) => ("backup-created", "created"),
-            Task::Restore { .. } => ("backup-restored", "restored"),
+            Task::Restore { .. } | Task::Overwrite(_) => ("backup-restored", "restored"),
             Task::Verify(_) => ("backup-verified", "verified"),
             Task::Delete(deletion) if deletion.only_unfinished => return Ok(()),
             Task::Delete(_) => ("backup-deleted", "deleted"),
@@ -290,7 +312,7 @@ impl Apply<'_> {
         }
         match &job.task {
             Task::Backup(description) => self.release_snapshots(description, result.error.is_none()).await,
-            Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) => Ok(()),
+            Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => Ok(()),
         }
     }
 

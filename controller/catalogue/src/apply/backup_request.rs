@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use super::{Apply, ApplyResult, Severity, json};
 use crate::command::{BackupRestore, NewBackup, NewJob};
-use crate::feature_version::BACKUP_CHECKS;
+use crate::feature_version::{BACKUP_CHECKS, MIRRORS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+
 use crate::row::VolumePhase;
 use crate::snapshot::{self, Snapshot};
 use crate::{backup, load, sql};
@@ -28,6 +28,7 @@ pub(super) fn subjects(task: &Task) -> (Uuid, Vec<(BackupName, Uuid)>) {
     match task {
         Task::Backup(description) => of(description),
         Task::Restore { record, .. } | Task::Verify(record) => of(&record.description),
+        Task::Overwrite(task) => of(&task.record.description),
         Task::Delete(deletion) => (deletion.volume_id, deletion.backups.clone()),
     }
 }
@@ -59,7 +60,7 @@ impl Apply<'_> {
     }
 
     /// Rejects access to another tenant's backup.
-    fn require_own_backup(&self, name: &BackupName) -> ApplyResult<()> {
+    pub(super) fn require_own_backup(&self, name: &BackupName) -> ApplyResult<()> {
         if self.can_see(name.tenant.as_deref()) {
             return Ok(());
         }
@@ -133,15 +134,15 @@ impl Apply<'_> {
             .await?;
         let mut description = Description {
             backup: BackupName {
-                volume: snapshot.volume_name,
-                name: snapshot.name,
-                tenant: snapshot.tenant,
+                volume: snapshot.volume_name.clone(),
+                name: snapshot.name.clone(),
+                tenant: snapshot.tenant.clone(),
             },
             volume_id: snapshot.volume.0,
             snapshot_id: snapshot.id.0,
             cluster_id: load::cluster_id(self.conn).await?.unwrap_or_default(),
             size_bytes: snapshot.size,
-            created: snapshot.created,
+            created: snapshot.created.clone(),
             run,
             full,
             ..Description::default()
@@ -152,6 +153,9 @@ impl Apply<'_> {
             description.properties = volume.properties;
             description.sector_size = volume.format.sector_size;
             description.wrapped_key = volume.format.wrapped_key;
+        }
+        if self.feature_version >= MIRRORS {
+            self.add_lineage(&snapshot, &mut description).await?;
         }
         self.insert_backup_job(job, &Task::Backup(description)).await
     }
@@ -243,12 +247,7 @@ impl Apply<'_> {
         // The new volume belongs to neither the claim nor the schedule of the old one.
         let mut properties = source.properties.clone();
         properties.retain(|key, _| !key.starts_with(CLAIM_PREFIX) && key != SCHEDULE_PROPERTY);
-        sqlx::query(sql::SET_VOLUME_PROPERTIES)
-            .bind(json(&properties)?)
-            .bind(integer(self.index))
-            .bind(new.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.store_properties(new.id, &properties).await?;
         let VolumeId(target) = new.id;
         let task = Task::Restore {
             record: record.clone(),
@@ -278,7 +277,7 @@ impl Apply<'_> {
             .unzip();
         let target = match task {
             Task::Restore { target, .. } => Some(target.to_string()),
-            Task::Backup(_) | Task::Verify(_) | Task::Delete(_) => None,
+            Task::Backup(_) | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => None,
         };
         sqlx::query(sql::INSERT_BACKUP_JOB)
             .bind(id.to_string())

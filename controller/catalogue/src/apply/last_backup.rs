@@ -15,7 +15,7 @@ impl Apply<'_> {
     /// Records the backup that a job has made, or forgets those that it was to delete.
     pub(super) async fn update_recent_backups(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         match &job.task {
-            Task::Backup(new) if result.error.is_none() && !new.lineage.is_aside => {
+            Task::Backup(new) if result.error.is_none() => {
                 let query = |statement| {
                     sqlx::query(statement)
                         .bind(new.volume_id.to_string())

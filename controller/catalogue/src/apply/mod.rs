@@ -19,6 +19,9 @@ mod engine_rollout;
 mod enrollment;
 mod inherited_mismatch;
 mod last_backup;
+mod mirror;
+mod mirror_step;
+mod mirror_switch;
 mod multi_attach;
 mod node;
 mod pool;
@@ -31,6 +34,7 @@ mod remote;
 mod replica;
 mod replica_count;
 mod resize_cancel;
+mod restore_in_place;
 mod revocation;
 mod rollback;
 mod routine;
@@ -408,6 +412,11 @@ impl Apply<'_> {
             Action::MoveTarget(args) => Box::pin(self.move_target(args)),
             Action::AdvanceTarget(args) => Box::pin(self.advance_target(args)),
             Action::DeleteTarget(args) => Box::pin(self.delete_target(args)),
+            Action::RestoreInPlace(args) => Box::pin(self.restore_in_place(args)),
+            Action::CreateMirror(args) => Box::pin(self.create_mirror(args)),
+            Action::SwitchMirrors(args) => Box::pin(self.switch_mirrors(args)),
+            Action::AdvanceMirrors(args) => Box::pin(self.advance_mirrors(args)),
+            Action::DeleteMirror { name } => Box::pin(self.delete_mirror(name)),
             Action::GrowVolume(args) => Box::pin(self.grow_volume(args.volume, args.size, args.expect)),
         }
     }

@@ -72,6 +72,7 @@ impl Apply<'_> {
         self.reset_cas_after_restore(&new.ca_certificate).await?;
         self.forget_engine_rollout().await?;
         self.preserve_pending_snapshots().await?;
+        Box::pin(self.stop_overwrites()).await?;
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, new.id.to_string());
         let message = format!(

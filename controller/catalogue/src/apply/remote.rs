@@ -118,6 +118,11 @@ impl Apply<'_> {
             let by = format!("schedule {} backs up to it", user.name);
             return Err(Rejected::InUse { object, by }.into());
         }
+        let mirrors = self.count_mirrors(Some(name)).await?;
+        if mirrors > 0 {
+            let by = format!("it has {}", count(mirrors, "mirror"));
+            return Err(Rejected::InUse { object, by }.into());
+        }
         let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
         if jobs > 0 {
             let by = format!("it has {}", count(jobs, "unfinished job"));

@@ -21,6 +21,7 @@ use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 use super::deferred_delete::ensure_not_deleted;
 use super::protection::ensure_unprotected;
 use super::recovery::ensure_verified;
+use super::restore_in_place::ensure_not_restoring;
 use super::snapshot::object;
 use super::snapshot_restore::{PlannedReplica, is_ready_at};
 use super::target::ensure_not_exported;
@@ -50,8 +51,7 @@ impl Apply<'_> {
     pub(super) async fn roll_back(&mut self, rollback: &RollBack) -> ApplyResult {
         let volume = self.require_volume(rollback.volume).await?;
         ensure_verified(&volume)?;
-        let name = volume.name.clone();
-        let volume_object = Object::new(Kind::Volume, &name);
+
         let snapshot = self.require_snapshot(rollback.snapshot).await?;
         if volume.row.lineage == rollback.lineage {
             return Ok(Outcome::Unchanged);
@@ -67,9 +67,20 @@ impl Apply<'_> {
                 "has snapshot {} in progress; wait until it is ready",
                 other.full_name()
             );
-            let object = volume_object;
+            let object = Object::new(Kind::Volume, &volume.name);
             return Err(Rejected::State { object, state }.into());
         }
+        self.roll_back_to(&volume, rollback, &snapshot).await
+    }
+
+    /// Rolls a volume back whose present content the caller may discard.
+    pub(super) async fn roll_back_to(
+        &mut self,
+        volume: &Volume,
+        rollback: &RollBack,
+        snapshot: &Snapshot,
+    ) -> ApplyResult {
+        let (name, volume_object) = (&volume.name, Object::new(Kind::Volume, &volume.name));
         let sources: BTreeMap<ReplicaId, &SnapshotReplica> = snapshot
             .replicas
             .iter()
@@ -123,8 +134,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.replace_all(&volume, rollback, &snapshot, &planned).await?;
-        self.pass_mismatches_to_volume(&snapshot, rollback.volume).await?;
+        self.replace_all(volume, rollback, snapshot, &planned).await?;
+        self.pass_mismatches_to_volume(snapshot, rollback.volume).await?;
         let message = format!(
             "Volume {name} is being rolled back to snapshot {}.",
             snapshot.full_name()
@@ -349,6 +360,7 @@ fn next_view(volume: &Volume) -> View {
 fn check_rollback(volume: &Volume, rollback: &RollBack, snapshot: &Snapshot) -> ApplyResult<()> {
     ensure_unprotected(volume)?;
     ensure_not_exported(volume)?;
+    ensure_not_restoring(volume)?;
     ensure_unused(volume, false)?;
     ensure_not_deleted(volume)?;
     let object = Object::new(Kind::Volume, &volume.name);

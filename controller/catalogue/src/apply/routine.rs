@@ -1,7 +1,7 @@
 //! Routine work, of which only the failures become events. Hourly backups of 100 volumes would otherwise displace
 //! all other events within a day.
 
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::snapshot::object;
@@ -35,6 +35,10 @@ impl Apply<'_> {
     }
 
     pub(super) async fn is_routine_job(&mut self, job: &Job) -> ApplyResult<bool> {
+        if let Some(task) = job.overwrite() {
+            let target = crate::load::volume(self.conn, VolumeId(task.target)).await?;
+            return Ok(target.is_some_and(|volume| volume.standby));
+        }
         self.is_routine(sql::IS_SCHEDULED_JOB, job.id).await
     }
 

@@ -94,6 +94,10 @@ impl Apply<'_> {
         let id = schedule.id.to_string();
         let mut group = Vec::new();
         for (volume, snapshot) in &batch.volumes {
+            // The schedule resumes with a promotion.
+            if self.volume_named(volume).await?.is_some_and(|one| one.standby) {
+                continue;
+            }
             let new = NewSnapshot {
                 id: *snapshot,
                 volume: volume.clone(),

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::deferred_delete::ensure_not_deleted;
 use super::node::count;
 use super::recovery::ensure_verified;
+use super::restore_in_place::ensure_consistent;
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::command::NewSnapshot;
 use crate::feature_version::FREEZE;
@@ -92,7 +93,7 @@ impl Apply<'_> {
         ensure_verified(&volume)?;
         ensure_not_deleted(&volume)?;
         let state = match volume.phase {
-            VolumePhase::Available => return Ok(volume),
+            VolumePhase::Available => return ensure_consistent(&volume).map(|()| volume),
             VolumePhase::Creating => "is still being created",
             VolumePhase::Deleting => "is being deleted",
         };
@@ -328,6 +329,9 @@ impl Apply<'_> {
         let object = object(&snapshot.volume_name, &snapshot.name);
         expect_revision(&object, expect, snapshot.revision)?;
         self.ensure_snapshot_unused(&snapshot).await?;
+        if let Some(by) = self.overwrite_use(&snapshot).await?.map(str::to_owned) {
+            return Err(Rejected::InUse { object, by }.into());
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
@@ -353,6 +357,7 @@ impl Apply<'_> {
             );
             return Err(Rejected::InUse { object, by }.into());
         }
+
         if let Some(job) = self.unfinished_backup(snapshot.volume.0, Some(id), None).await? {
             let by = format!("backup job {job} uploads it");
             return Err(Rejected::InUse { object, by }.into());

@@ -3,6 +3,7 @@
 use super::deferred_delete::ensure_not_deleted;
 use super::recovery::ensure_verified;
 use super::replica::ensure_available;
+use super::restore_in_place::ensure_consistent;
 use super::volume::ensure_unused;
 use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
 use crate::command::{ChangeTarget, DeleteTarget, StoredTargetSpec};
@@ -104,6 +105,7 @@ impl Apply<'_> {
         ensure_available(&volume)?;
         ensure_not_deleted(&volume)?;
         ensure_not_exported(&volume)?;
+        ensure_consistent(&volume)?;
         ensure_unused(&volume, false)?;
         ensure_secrets_agree(spec, None, &all)?;
         self.check_target_nodes(spec, &volume).await?;

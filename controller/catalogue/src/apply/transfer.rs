@@ -4,11 +4,10 @@ use stor_api::transfer::{IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, is_padde
 use uuid::Uuid;
 
 use super::recovery::ensure_verified;
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult, Severity};
 use crate::command::{NewSnapshot, NewVolume};
 use crate::feature_version::VOLUME_FORMATS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::transfer::{self, Transfer};
 use crate::{load, snapshot, sql};
@@ -183,12 +182,7 @@ impl Apply<'_> {
             volume
                 .properties
                 .insert(IMAGE_CHECKSUM_PROPERTY.to_owned(), checksum.to_owned());
-            sqlx::query(sql::SET_VOLUME_PROPERTIES)
-                .bind(json(&volume.properties)?)
-                .bind(integer(self.index))
-                .bind(transfer.volume.to_string())
-                .execute(&mut *self.conn)
-                .await?;
+            self.store_properties(transfer.volume, &volume.properties).await?;
         }
         self.touch_replica_nodes(&volume).await?;
         Ok(Outcome::Changed)

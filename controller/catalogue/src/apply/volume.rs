@@ -233,6 +233,8 @@ impl Apply<'_> {
         });
         if volume.phase == VolumePhase::Creating && !is_waiting {
             self.set_phase(id, VolumePhase::Available).await?;
+            // A completed rollback ends an incomplete restore.
+            self.set_restore_state(id, None).await?;
             let object = Object::new(Kind::Volume, &volume.name);
             let message = format!("All replicas of volume {} are ready.", volume.name);
             self.event(Severity::Info, "volume-ready", &object, &message)

@@ -5,6 +5,7 @@ use stor_replication::volume_row::{Change, decide};
 
 use super::protection::ensure_unprotected;
 use super::recovery::ensure_verified;
+use super::restore_in_place::ensure_not_restoring;
 use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume::ensure_unused;
@@ -32,6 +33,7 @@ pub(super) fn ensure_deletable(
     }
     ensure_unprotected(volume)?;
     ensure_not_exported(volume)?;
+    ensure_not_restoring(volume)?;
     if !absent || force.is_some() {
         ensure_verified(volume)?;
     }
@@ -117,6 +119,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        self.set_restore_state(volume.row.volume, None).await?;
         for snapshot in &snapshots {
             self.delete_snapshot(snapshot.id, None).await?;
         }

@@ -28,6 +28,20 @@ pub(super) fn initializes(volume: &Volume, attach: &Attach) -> bool {
 }
 
 impl Apply<'_> {
+    pub(super) async fn store_properties(
+        &mut self,
+        volume: VolumeId,
+        properties: &BTreeMap<String, String>,
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::SET_VOLUME_PROPERTIES)
+            .bind(json(properties)?)
+            .bind(integer(self.index))
+            .bind(volume.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+
     pub(super) async fn set_unformatted(&mut self, id: VolumeId, unformatted: bool) -> ApplyResult<()> {
         sqlx::query(sql::SET_UNFORMATTED)
             .bind(unformatted)
@@ -112,12 +126,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_VOLUME_PROPERTIES)
-            .bind(json(&properties)?)
-            .bind(integer(self.index))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.store_properties(volume.row.volume, &properties).await?;
         let message = format!("Properties of volume {name} were changed.");
         self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;

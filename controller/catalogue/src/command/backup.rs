@@ -63,6 +63,9 @@ pub struct JobResult {
     pub read_bytes: u64,
     /// Bytes that were uploaded.
     pub uploaded_bytes: u64,
+    /// Bytes that were downloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downloaded_bytes: Option<u64>,
     /// When the job ended. It is set when the command is applied.
     #[serde(default)]
     pub finished: String,
@@ -95,6 +98,9 @@ pub struct JobEnd {
     /// The job has failed because an object in the remote is missing or corrupt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_damage: bool,
+    /// The backup has found that another cluster also acts as the primary of its volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub found_rival: bool,
     /// After a backup whose schedule verifies: its record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Record>,

@@ -27,6 +27,7 @@ pub(super) mod attach;
 mod backup;
 mod checksums;
 mod engine;
+mod mirror;
 mod node;
 mod pool;
 mod recovery;
@@ -54,6 +55,9 @@ pub use checksums::{
 };
 pub use engine::{
     AbortEngineUpgrade, AdvanceEngineRollout, ChangeEnd, LeftOut, NewRollout, RolloutSettings, RolloutStep,
+};
+pub use mirror::{
+    AdvanceMirrors, CreateMirror, InPlace, MirrorStep, RemoteFindings, Switch, SwitchMirrors, SwitchedVolume,
 };
 pub use node::{
     ChangeNode, CordonNode, DeleteNode, EvacuateNode, EvacuationMode, ExpireNode, NewToken, NodeConnection,
@@ -90,7 +94,7 @@ pub use volume_settings::{
 };
 
 /// The client on whose behalf a command is proposed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct By {
     /// The client's identity.
     #[serde(rename = "who")]
@@ -456,4 +460,17 @@ pub enum Action {
     AdvanceTarget(AdvanceTarget),
     /// Starts to delete a target. Its volume is kept.
     DeleteTarget(DeleteTarget),
+    /// Takes a snapshot of a detached volume, and queues the job that overwrites it with a backup.
+    RestoreInPlace(Box<InPlace>),
+    /// Creates an empty standby volume.
+    CreateMirror(Box<CreateMirror>),
+    /// Changes the role of volumes.
+    SwitchMirrors(SwitchMirrors),
+    /// Takes the leader's next step for a mirror or a group of them.
+    AdvanceMirrors(AdvanceMirrors),
+    /// Deletes a mirror. Its volume is kept.
+    DeleteMirror {
+        /// Volume name.
+        name: String,
+    },
 }

@@ -190,6 +190,8 @@ impl FromRow<'_, SqliteRow> for Volume {
             unformatted: row.try_get("blank")?,
             has_import: row.try_get("has_import")?,
             target: row.try_get("target")?,
+            standby: row.try_get("standby")?,
+            restore: json(row, "restore")?,
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
             format: json(row, "format")?,

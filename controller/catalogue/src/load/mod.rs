@@ -302,6 +302,8 @@ pub enum VolumeFilter<'a> {
     NotLocal,
     /// Volumes whose row may be older than their data.
     Unverified,
+    /// Volumes that a restore job overwrites.
+    Restoring,
 }
 
 /// Loads the volumes that match a filter, ordered by name.
@@ -330,6 +332,7 @@ pub fn volumes_matching<'a>(
             VolumeFilter::ScrubRunning => sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_RUNNING),
             VolumeFilter::Moving => sqlx::query_scalar(sql::VOLUME_IDS_MOVING),
             VolumeFilter::NotLocal => sqlx::query_scalar(sql::VOLUME_IDS_NOT_LOCAL),
+            VolumeFilter::Restoring => sqlx::query_scalar(sql::mirrors::VOLUME_IDS_RESTORING),
             VolumeFilter::Unverified => sqlx::query_scalar(sql::VOLUME_IDS_UNVERIFIED),
         };
         let ids: Vec<String> = query.fetch_all(&mut *conn).await?;

@@ -11,7 +11,7 @@ use super::volumes;
 use crate::row::Volume;
 use crate::sql;
 
-const LISTS: [&str; 11] = [
+const LISTS: [&str; 12] = [
     sql::VOLUME_IDS_DETACHING,
     sql::VOLUME_IDS_REMOVAL_PENDING,
     sql::VOLUME_IDS_REPLACED,
@@ -23,6 +23,7 @@ const LISTS: [&str; 11] = [
     sql::VOLUME_IDS_SNAPSHOT_PENDING,
     sql::VOLUME_IDS_SCRUBBING,
     sql::VOLUME_IDS_CONVERTING,
+    sql::mirrors::VOLUME_IDS_RESTORING,
 ];
 
 /// Selects the position in [`LISTS`] and the ID of each volume.
@@ -60,6 +61,8 @@ pub struct Unfinished {
     pub scrubbing: Vec<Volume>,
     /// The first volumes that are being converted to checksums and that no user has attached.
     pub converting: Vec<Volume>,
+    /// Volumes that a restore job overwrites.
+    pub restoring: Vec<Volume>,
 }
 
 /// Loads the volumes with an unfinished operation.
@@ -83,6 +86,7 @@ pub async fn unfinished(conn: &mut SqliteConnection) -> Result<Unfinished, sqlx:
         snapshot_pending,
         scrubbing,
         converting,
+        restoring,
     ] = lists;
     Ok(Unfinished {
         detaching,
@@ -96,5 +100,6 @@ pub async fn unfinished(conn: &mut SqliteConnection) -> Result<Unfinished, sqlx:
         snapshot_pending,
         scrubbing,
         converting,
+        restoring,
     })
 }

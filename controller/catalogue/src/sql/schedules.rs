@@ -40,6 +40,6 @@ statements! {
     IS_ROUTINE_SNAPSHOT = "SELECT EXISTS (SELECT 1 FROM snapshots WHERE id = ? AND (routine OR schedule IS NOT NULL))";
     CLASSIFY_ENGINE = "UPDATE volumes SET routine_engine = \
         EXISTS (SELECT 1 FROM snapshots WHERE volume = ?1 AND (routine OR phase = 'creating')) \
-        OR EXISTS (SELECT 1 FROM backup_jobs WHERE target = ?1 AND ended IS NULL) WHERE id = ?1 RETURNING routine_engine";
+        OR restore IS NOT NULL WHERE id = ?1 RETURNING routine_engine";
     IS_ROUTINE_ENGINE = "SELECT EXISTS (SELECT 1 FROM volumes WHERE id = ? AND routine_engine)";
 }

@@ -6,7 +6,7 @@ use stor_api::objects::{BackupJobKind, BackupSpec, CATALOGUE_VOLUME, Plan, Resto
 use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
 use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{BackupRestore, NewJob, NewSnapshot};
+use stor_catalogue::command::{BackupRestore, NewJob, NewSnapshot, NewVolume};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Outcome, Rejected, load, snapshot, tenant};
 use stor_decisions::drbd_device;
@@ -303,54 +303,18 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<Queued>> {
     Box::pin(async move {
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
-        if address.volume == CATALOGUE_VOLUME {
-            return Err(OperationError::Malformed(Explanation::boxed(
-                "a backup of the catalogue cannot be restored to a volume".to_owned(),
-                "",
-                "write it to a file with `storctl backup export`, and pass that to `storctl controller restore`",
-            )));
-        }
-        let mut record = find_record(ctx, address).await?;
+        let mut record = find_volume_record(ctx, address).await?;
         // The new volume gets the record's properties, and these belong to the device of the old one.
         record
             .description
             .properties
             .retain(|key, _| !drbd_device::is_property(key));
         let source = &record.description;
-        let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
-        let mut view = ctx.read_view().await?;
-        let remote = remote::require(&mut view, address.remote).await?.spec;
-        let mut stored = restore::volume_spec(spec, size, None)?;
-        if let Some(owner) = &source.backup.tenant {
-            stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
-        }
-        if let (None, Some(class)) = (&spec.class, &source.class) {
-            stored.class = load::class(view.rows(), class).await?.map(|_| class.clone());
-        }
-        drop(view);
-        if stored.class.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
-            stored.replicas.get_or_insert(source.replicas);
-        }
-        let needs = Needs {
-            checksums: None,
-            near: &std::collections::BTreeMap::new(),
-            nodes: std::collections::BTreeSet::new(),
-            format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
-            restrict: &|node, observed| {
-                if observed.node(&node.name).is_some() && !observed.can_access(&node.name, &remote) {
-                    node.excluded
-                        .get_or_insert_with(|| "its satellite is too old to restore a backup".to_owned());
-                }
-                for pool in &mut node.pools {
-                    exclude_if_filled(pool, record.data_bytes);
-                }
-            },
-        };
         let action = |new| {
             let record = record.clone();
             Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
         };
-        match volume_create::place(ctx, (&spec.name, &stored), &needs, &action, options).await? {
+        match place_for(ctx, (address.remote, &record), spec, &action, options).await? {
             Done::Planned(mut plan) => {
                 if !plan.steps.is_empty() {
                     plan.steps
@@ -371,4 +335,57 @@ pub fn restore<'a>(
             }
         }
     })
+}
+
+/// Finds a backup that a volume can hold.
+pub(super) async fn find_volume_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
+    if address.volume == CATALOGUE_VOLUME {
+        return Err(OperationError::Malformed(Explanation::boxed(
+            "a backup of the catalogue cannot be restored to a volume".to_owned(),
+            "",
+            "write it to a file with `storctl backup export`, and pass that to `storctl controller restore`",
+        )));
+    }
+    find_record(ctx, address).await
+}
+
+/// Places a new volume that can take a backup, and proposes the command that `action` builds for it.
+pub(super) async fn place_for(
+    ctx: &Context,
+    (remote, record): (&str, &Record),
+    spec: &RestoreSpec,
+    action: &(dyn Fn(NewVolume) -> Action + Sync),
+    options: Options,
+) -> Result<Done> {
+    let source = &record.description;
+    let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
+    let mut view = ctx.read_view().await?;
+    let remote = remote::require(&mut view, remote).await?.spec;
+    let mut stored = restore::volume_spec(spec, size, None)?;
+    if let Some(owner) = &source.backup.tenant {
+        stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
+    }
+    if let (None, Some(class)) = (&spec.class, &source.class) {
+        stored.class = load::class(view.rows(), class).await?.map(|_| class.clone());
+    }
+    drop(view);
+    if stored.class.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
+        stored.replicas.get_or_insert(source.replicas);
+    }
+    let needs = Needs {
+        checksums: None,
+        near: &std::collections::BTreeMap::new(),
+        nodes: std::collections::BTreeSet::new(),
+        format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
+        restrict: &|node, observed| {
+            if observed.node(&node.name).is_some() && !observed.can_access(&node.name, &remote) {
+                node.excluded
+                    .get_or_insert_with(|| "its satellite is too old to restore a backup".to_owned());
+            }
+            for pool in &mut node.pools {
+                exclude_if_filled(pool, record.data_bytes);
+            }
+        },
+    };
+    volume_create::place(ctx, (&spec.name, &stored), &needs, action, options).await
 }

@@ -1,20 +1,22 @@
 //! Short requests to a remote. A storage node performs them, because controllers need neither a route to the
 //! bucket nor the mounted directory.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use stor_backup::job::{Failure, Operation, Reply, Request, Response};
+use futures_util::future::{BoxFuture, join_all};
+use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::{Listing, Query};
-use stor_catalogue::command::{NodeKind, StoredRemoteSpec};
+use stor_catalogue::command::{By, NodeKind, StoredRemoteSpec};
 use stor_catalogue::feature_version::BACKUP_CHECKS;
 use stor_catalogue::load;
+use stor_catalogue::mirror::Mirror;
 use stor_proto::satellite::RemoteRequest;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use super::{Explanation, OperationError, Result};
-use crate::cluster::{Context, RequestError};
+use crate::cluster::{Cluster, Context, RequestError};
 
 /// Time limit for the requests of one API call. A node gives up sooner, and the API's own limit is longer.
 const TIMEOUT: Duration = Duration::from_secs(11);
@@ -29,9 +31,34 @@ pub(super) const MAX_PAGE: usize = 100;
 
 /// Lists backups.
 pub(super) async fn list(ctx: &Context, remote: &StoredRemoteSpec, query: Query) -> Result<Listing> {
+    Ok(read(ctx, remote, Operation::List(query)).await?.listing)
+}
+
+/// Reads the newest backups of a mirror's volume, unless their fingerprint is `known`.
+pub(crate) fn history(
+    cluster: &Arc<Cluster>,
+    remote: &StoredRemoteSpec,
+    mirror: &Mirror,
+    known: &str,
+) -> BoxFuture<'static, Result<History>> {
+    // Nothing is proposed, so no principal is recorded.
+    let (ctx, remote) = (Context::new(Arc::clone(cluster), By::default()), remote.clone());
+    let query = HistoryQuery {
+        volume_id: mirror.volume,
+        volume: mirror.source.clone(),
+        known: known.to_owned(),
+    };
+    Box::pin(async move {
+        Ok(read(&ctx, &remote, Operation::History(query))
+            .await?
+            .history
+            .unwrap_or_default())
+    })
+}
+
+async fn read(ctx: &Context, remote: &StoredRemoteSpec, operation: Operation) -> Result<Reply> {
     let started = Instant::now();
     let (first, others) = nodes(ctx, remote, started).await?;
-    let operation = Operation::List(query);
     let mut result = ask(ctx, &first, remote, &operation, started).await;
     for node in others.iter().take(MAX_ATTEMPTS - 1) {
         if result.is_ok() || started.elapsed() > RETRY_PERIOD {
@@ -39,7 +66,7 @@ pub(super) async fn list(ctx: &Context, remote: &StoredRemoteSpec, query: Query)
         }
         result = ask(ctx, node, remote, &operation, started).await;
     }
-    result.map(|reply| reply.listing)
+    result
 }
 
 /// Performs `operation` on one node, and then requires the same repository on the others. This finds a directory

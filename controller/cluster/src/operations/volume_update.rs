@@ -92,6 +92,14 @@ async fn grow_to(
     bytes: u64,
 ) -> Result<(Action, Vec<String>)> {
     let grows = bytes > volume.row.size;
+    if grows && volume.standby {
+        let title = format!("cannot resize standby {}", volume.name);
+        return Err(OperationError::Conflict(super::Explanation::boxed(
+            title,
+            "",
+            "resize its primary",
+        )));
+    }
     let action = Action::ResizeVolume(ResizeVolume {
         name: volume.name.clone(),
         expect,
@@ -187,7 +195,11 @@ fn set_min_in_sync(
 
 /// Checks that the pool of each replica can provision the new size, and returns the pools with their
 /// provisioning limits. Fails at the first pool that cannot.
-async fn check_capacity(view: &mut ReadView, volume: &row::Volume, bytes: u64) -> Result<Vec<Placement>> {
+pub(super) async fn check_capacity(
+    view: &mut ReadView,
+    volume: &row::Volume,
+    bytes: u64,
+) -> Result<Vec<Placement>> {
     let additional = bytes.saturating_sub(volume.row.size.max(volume.grow_to.unwrap_or(0)));
     let nodes = inventory(view).await?;
     let mut pools = Vec::new();

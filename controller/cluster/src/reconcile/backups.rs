@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 
 use sqlx::SqliteConnection;
 use stor_api::objects::CATALOGUE_VOLUME;
-use stor_backup::BackupName;
-use stor_backup::job::{Deletion, OwnedBackup, Summary, Task as JobTask};
+use stor_backup::job::{Summary, Task as JobTask};
 use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{AssignBackupJob, JobEnd, JobResult, NewJob, NodeKind, StoredRemoteSpec};
+use stor_catalogue::command::{AssignBackupJob, JobEnd, JobResult, NodeKind, StoredRemoteSpec};
 use stor_catalogue::row::ReplicaPhase;
-use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
+use stor_catalogue::schedule;
 use stor_catalogue::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
 use stor_catalogue::{Action, load};
 use stor_decisions::observed::Observations;
-use stor_decisions::schedule::expired;
+use stor_proto::Features;
 use stor_proto::satellite::{BackupJobState, ReplicaState};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use super::backup_retention::prune;
 use super::catalogue_upload::Upload;
-use super::{Pass, Task, Trigger};
+use super::{Pass, Task, Trigger, overwrites};
 use crate::cluster::{Cluster, ClusterError};
 
 /// Maximum number of jobs on one node, without restores.
@@ -33,6 +33,8 @@ const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 const NODE_TIMEOUT: Duration = Duration::from_mins(30);
 /// A restore fails when one of its replicas has been unusable for this long.
 const BLOCKED_TIMEOUT: Duration = Duration::from_mins(10);
+/// A restore into an existing volume fails after this many local failures.
+const MAX_OVERWRITE_ATTEMPTS: usize = 5;
 /// Number of queued jobs that one pass examines. The next pass continues after them.
 const QUEUE_PAGE: u64 = 128;
 /// Minimum time between passes while that many jobs are queued.
@@ -67,7 +69,7 @@ impl Failure {
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
     /// For each unfinished job, the nodes on which it has failed for a local reason, with that reason.
-    failed_on: BTreeMap<Uuid, BTreeMap<String, String>>,
+    failed_on: BTreeMap<Uuid, Vec<(String, String)>>,
     /// The restores that have an unusable replica, each with the time when that was first seen.
     blocked: BTreeMap<Uuid, Instant>,
     /// The job after which the examination of the queue continues.
@@ -147,7 +149,7 @@ impl Dispatcher {
         for job in backup::running_jobs(conn).await? {
             actions.extend(match &job.node {
                 Some(node) => {
-                    *jobs_on.entry(node.clone()).or_default() += 1;
+                    *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
                     self.check_running(conn, &job, node, observed).await?
                 }
                 None => match restore_obstacle(conn, &job, observed).await? {
@@ -190,7 +192,7 @@ impl Dispatcher {
             }
             match self.choose_node(conn, &job, observed, &jobs_on).await? {
                 Ok(Some(node)) => {
-                    *jobs_on.entry(node.clone()).or_default() += 1;
+                    *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
                     started.insert(job.backup.volume.clone());
                     actions.push(assign(&job, Some(node)));
                 }
@@ -208,9 +210,19 @@ impl Dispatcher {
         node: &str,
         observed: &Observations,
     ) -> sqlx::Result<Option<Action>> {
+        if let Some(task) = job.overwrite()
+            && !overwrites::has_engine(conn, task).await?
+        {
+            self.failed_on
+                .entry(job.id)
+                .or_default()
+                .push((node.to_owned(), "the volume's engine has stopped".to_owned()));
+            return Ok(Some(assign(job, None)));
+        }
         let Some(status) = observed
             .node(node)
             .and_then(|report| report.backup_jobs.get(&job.id))
+            .filter(|status| job.overwrite().is_none_or(|task| task.epoch == status.epoch))
         else {
             let remote = remote_of(conn, job).await?;
             let is_downgraded = observed.node(node).is_some() && !observed.can_access(node, &remote);
@@ -222,7 +234,7 @@ impl Dispatcher {
                 self.failed_on
                     .entry(job.id)
                     .or_default()
-                    .insert(node.to_owned(), status.error.clone());
+                    .push((node.to_owned(), status.error.clone()));
                 return Ok(Some(assign(job, None)));
             }
             BackupJobState::Failed => Err(Failure::reported(job, observed, status.error.clone())),
@@ -252,13 +264,32 @@ impl Dispatcher {
         observed: &Observations,
         jobs_on: &BTreeMap<String, usize>,
     ) -> sqlx::Result<Result<Option<String>, Failure>> {
+        if let Some(task) = job.overwrite() {
+            let last = self
+                .failed_on
+                .get(&job.id)
+                .and_then(|failed| failed.get(MAX_OVERWRITE_ATTEMPTS - 1));
+            return Ok(match last {
+                Some((_, reason)) => Err(reason.clone()),
+                None => overwrites::node(conn, (job.id, task), observed, NODE_TIMEOUT).await?,
+            }
+            .map_err(Failure::Final));
+        }
         let mut nodes = match candidates(conn, job).await? {
             Ok(Some(nodes)) => nodes,
             other => return Ok(other.map(|_| None)),
         };
         let remote = remote_of(conn, job).await?;
         let failed = self.failed_on.get(&job.id);
-        nodes.retain(|node| failed.is_none_or(|failed| !failed.contains_key(node)));
+        nodes.retain(|node| failed.is_none_or(|failed| failed.iter().all(|(other, _)| other != node)));
+        if matches!(&job.task, JobTask::Backup(new) if !new.lineage.is_default()) {
+            // An older satellite would write the record without its lineage.
+            nodes.retain(|node| {
+                observed
+                    .node(node)
+                    .is_none_or(|report| report.features.contains(Features::MIRRORS))
+            });
+        }
         let may_return =
             |node: &String| observed.node(node).is_none() && observed.silence(node) < NODE_TIMEOUT;
         if !nodes
@@ -266,7 +297,7 @@ impl Dispatcher {
             .any(|node| observed.can_access(node, &remote) || may_return(node))
         {
             return Ok(Err(Failure::Final(
-                match failed.and_then(BTreeMap::last_key_value) {
+                match failed.and_then(|failed| failed.last()) {
                     Some((_, reason)) => reason.clone(),
                     None => "the nodes that could run the job are offline, or their satellites are too old"
                         .to_owned(),
@@ -383,6 +414,7 @@ async fn finish(
 ) -> sqlx::Result<Action> {
     let discard = matches!(result, Err(Failure::Damage(_) | Failure::Final(_)));
     let found_damage = matches!(result, Err(Failure::Damage(_)));
+    let found_rival = result.as_ref().is_ok_and(|summary| summary.rival.is_some());
     let mut record = None;
     if let (Ok(summary), Some(run)) = (&result, job.task.run())
         && let Some(schedule) = schedule::named(conn, &run.schedule).await?
@@ -395,6 +427,7 @@ async fn finish(
             let result = JobResult {
                 read_bytes: summary.read_bytes,
                 uploaded_bytes: summary.uploaded_bytes,
+                downloaded_bytes: Some(summary.downloaded_bytes),
                 ..JobResult::default()
             };
             (result, prune(conn, job, summary).await?)
@@ -410,61 +443,7 @@ async fn finish(
         prune,
         discard,
         found_damage,
+        found_rival,
         record,
     })))
-}
-
-/// The job that deletes the backups that have expired with a new scheduled one.
-async fn prune(
-    conn: &mut SqliteConnection,
-    job: &Job,
-    summary: Summary,
-) -> sqlx::Result<Option<NewJob<Deletion>>> {
-    let (JobTask::Backup(new), Some(run)) = (&job.task, job.task.run()) else {
-        return Ok(None);
-    };
-    let Some(schedule) = schedule::named(conn, &run.schedule)
-        .await?
-        .filter(|one| one.id == run.schedule_id)
-    else {
-        return Ok(None);
-    };
-    let mut owned = summary.owned;
-    owned.sort_by_key(|backup| std::cmp::Reverse(backup.planned));
-    let damaged = backup::damaged(conn, Some(&job.remote)).await?;
-    for backup in &mut owned {
-        backup.is_damaged |= damaged.iter().any(|one| one.snapshot_id == backup.snapshot_id);
-    }
-    // A damaged backup takes no good one's place. It does not expire early either, because it may be repaired.
-    let verdicts = [Content::Uncertain, Content::Good].map(|if_damaged| {
-        let member = |backup: &OwnedBackup| OwnedSnapshot {
-            id: SnapshotId(backup.snapshot_id),
-            planned: backup.planned,
-            content: if backup.is_damaged {
-                if_damaged
-            } else {
-                Content::Good
-            },
-        };
-        expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec)
-    });
-    let has_expired = |id| verdicts.iter().all(|expired| expired.contains(&SnapshotId(id)));
-    owned.retain(|backup| has_expired(backup.snapshot_id) && backup.name != new.backup.name);
-    let named = |name| BackupName {
-        name,
-        ..new.backup.clone()
-    };
-    Ok((!owned.is_empty()).then(|| NewJob {
-        id: Uuid::now_v7(),
-        remote: job.remote.clone(),
-        subject: Deletion {
-            volume_id: new.volume_id,
-            backups: owned
-                .into_iter()
-                .map(|backup| (named(backup.name), backup.snapshot_id))
-                .collect(),
-            run: Some(run.clone()),
-            only_unfinished: false,
-        },
-    }))
 }

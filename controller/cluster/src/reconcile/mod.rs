@@ -3,6 +3,7 @@
 //! Each command has its own preconditions, so a deposed leader does no harm. No task keeps state that a new leader
 //! cannot rebuild. To add a task, implement [`Task`] in a new file and list it in `lanes`.
 
+mod backup_retention;
 pub(crate) mod backups;
 mod catalogue_upload;
 pub(crate) mod checksums;
@@ -16,10 +17,12 @@ pub(crate) mod engine_rollout;
 mod failed_pool_tests;
 mod index_reload;
 mod locality;
+mod mirrors;
 mod multi_attach;
 mod node_expiry;
 mod node_reports;
 mod offline_resync;
+mod overwrites;
 mod pacing;
 mod pending_changes;
 mod primary_follows_use;
@@ -84,6 +87,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         // A removal waits for disks, which may hang.
         vec![Box::new(removals::GuardedRemovals)],
         vec![Box::new(engine_rollout::EngineRollout::new())],
+        vec![Box::new(mirrors::Mirrors::default())],
         // Initiators wait for a failover.
         vec![Box::new(targets::Targets::default())],
     ]

@@ -8,7 +8,7 @@
 //! unusable.
 //!
 //! Such an engine also fences the engine of a force-detached node, as a user's engine would. In that case it
-//! starts immediately, with the replicas that are online.
+//! starts immediately, with the replicas that are online. So does one for a standby or for a restore into the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -93,10 +93,11 @@ impl OfflineResync {
         self.snapshotting = snapshotting;
     }
 
-    /// Whether a snapshot, a scrub or a conversion needs an engine for the volume, even if no resync is needed.
+    /// Whether a snapshot, a scrub, a restore or a conversion needs an engine for the volume, even if no resync is needed.
     fn is_engine_requested(&self, volume: &Volume) -> bool {
         self.snapshotting.contains(&volume.row.volume)
             || self.converting.contains(&volume.row.volume)
+            || volume.restore_job().is_some()
             || volume.scrub.as_ref().is_some_and(Scrub::is_running)
     }
 
@@ -155,7 +156,10 @@ impl OfflineResync {
                 fencing_node(volume, observed)
             } else {
                 let needed = requested || self.rolled_back.contains(&volume.row.volume);
+                let writes = volume.restore_job().is_some()
+                    || volume.standby && self.snapshotting.contains(&volume.row.volume);
                 resync_node(volume, observed, &self.lost_nodes, needed)
+                    .or_else(|| fencing_node(volume, observed).filter(|_| writes && !observed.awaits_nodes()))
             };
             let Some(node) = node else {
                 // An attempt that stopped at a full pool is not a failure. Reset the backoff, so that the
@@ -215,8 +219,13 @@ impl OfflineResync {
         let mut loads = BTreeMap::new();
         // Over the limit, stop the engines first that have taken their snapshot and have no other work.
         let mut busy_first: Vec<_> = resyncing.iter().collect();
-        busy_first
-            .sort_by_key(|volume| is_fully_synced(volume, observed) && !self.is_engine_requested(volume));
+        busy_first.sort_by_key(|volume| {
+            let is_written = volume.restore.as_ref().is_some_and(|state| state.has_written);
+            (
+                is_fully_synced(volume, observed) && !self.is_engine_requested(volume),
+                !is_written,
+            )
+        });
         for volume in busy_first {
             let id = volume.row.volume;
             if let Some(pending) = self.pending.get_mut(&id) {

@@ -87,6 +87,12 @@ async fn actions(
         .into_iter()
         .chain(unfinished.scrubbing)
         .chain(converting)
+        .chain(
+            unfinished
+                .restoring
+                .into_iter()
+                .filter(|volume| volume.row.owner.is_none()),
+        )
     {
         if !needing_engine
             .iter()
@@ -143,7 +149,11 @@ async fn actions(
             .collect::<Vec<_>>(),
     );
     actions.extend(snapshots::lost(&missing, &observed, leader_uptime));
-    resync.set_snapshotting(snapshots::pending_volumes(&pending_snapshots));
+    let snapshotting = snapshots::pending_volumes(&pending_snapshots);
+    // Growth would fail the snapshot that precedes a restore.
+    let mut growing = unfinished.growing;
+    growing.retain(|volume| volume.restore.is_none() || !snapshotting.contains(&volume.row.volume));
+    resync.set_snapshotting(snapshotting);
     actions.extend(resync.decide(
         &needing_engine,
         &resyncing,
@@ -156,7 +166,7 @@ async fn actions(
         &observed,
     ));
     actions.extend(pending_changes::replaced(&unfinished.replaced, &observed));
-    actions.extend(pending_changes::growing(&unfinished.growing, &observed));
+    actions.extend(pending_changes::growing(&growing, &observed));
     actions.extend(pending_changes::deferred_deletions(
         &unfinished.ready_for_deletion,
     ));

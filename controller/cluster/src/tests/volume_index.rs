@@ -144,6 +144,7 @@ fn status_of(
         snapshots,
         schedules: &[],
         targets: &[],
+        mirrors: &[],
         damaged_backups: &[],
         observed: &observed,
         node_rows: &[],

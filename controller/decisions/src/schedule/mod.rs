@@ -46,9 +46,17 @@ pub fn due_run(schedule: &Schedule, now: Timestamp) -> Option<ScheduleRun> {
     })
 }
 
+/// What precedes the time in a name. Two primaries of a volume must not give their backups the same names.
+fn prefix(schedule: &Schedule) -> String {
+    match &schedule.site {
+        Some(site) => format!("{:.1$}-{site}", schedule.name, MAX_NAME - site.len() - 1),
+        None => schedule.name.clone(),
+    }
+}
+
 /// Names use UTC, because a local time can repeat.
 fn planned_name(schedule: &Schedule, time: Timestamp) -> String {
-    format!("{}-{}", schedule.name, time.strftime("%Y%m%d-%H%M"))
+    format!("{}-{}", prefix(schedule), time.strftime("%Y%m%d-%H%M"))
 }
 
 /// The run that a user requests at `now`. Its name has seconds, so it differs from that of every other run.
@@ -59,14 +67,14 @@ pub fn requested_run(schedule: &Schedule, now: Timestamp) -> ScheduleRun {
         .and_then(|run| Timestamp::from_second(run.planned + 1).ok());
     let time = now.max(earliest.unwrap_or(now));
     // The longest names leave no room for the century.
-    let format = if schedule.name.len() + 2 > MAX_NAME {
+    let format = if prefix(schedule).len() + 2 > MAX_NAME {
         "%y%m%d-%H%M%S"
     } else {
         "%Y%m%d-%H%M%S"
     };
     ScheduleRun {
         planned: time.as_second(),
-        snapshot_name: format!("{}-{}", schedule.name, time.strftime(format)),
+        snapshot_name: format!("{}-{}", prefix(schedule), time.strftime(format)),
         missed_since: None,
     }
 }
@@ -106,6 +114,7 @@ pub(crate) mod tests {
             run: None,
             cursor: None,
             replanned: None,
+            site: None,
         }
     }
 

@@ -68,8 +68,12 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
     let mut job = BackupJob::default();
     (job.id, job.kind) = (row.id.to_string(), row::kind_of(&row.task));
     job.schedule = row.task.run().map(|run| run.schedule.clone());
-    if let Task::Restore { target_name, .. } = row.task {
-        job.target = Some(target_name);
+    match row.task {
+        Task::Restore { target_name, .. } => job.target = Some(target_name),
+        Task::Overwrite(task) => {
+            (job.target, job.snapshot, job.in_place) = (Some(task.target_name), task.previous, true);
+        }
+        Task::Backup(_) | Task::Verify(_) | Task::Delete(_) => {}
     }
     (job.remote, job.created) = (row.remote, row.created);
     (job.volume, job.name, job.tenant) = (row.backup.volume, row.backup.name, row.backup.tenant);
@@ -80,9 +84,11 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             .as_ref()
             .map_or(BackupJobState::Done, |_| BackupJobState::Failed);
         (job.read_bytes, job.uploaded_bytes) = (result.read_bytes, result.uploaded_bytes);
+        job.downloaded_bytes = result.downloaded_bytes.unwrap_or(0);
         (job.reason, job.finished) = (result.error, Some(result.finished));
     } else {
-        let is_current = |node: &String| job.target.is_some() || row.node.as_ref() == Some(node);
+        let is_current =
+            |node: &String| job.target.is_some() && !job.in_place || row.node.as_ref() == Some(node);
         let reports: Vec<_> = observed
             .backup_job(row.id)
             .filter(|(node, _)| is_current(node))
@@ -92,6 +98,7 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             (job.done_bytes, job.total_bytes) = (slowest.done_bytes, slowest.total_bytes);
             let summary: Summary = serde_json::from_slice(&slowest.summary).unwrap_or_default();
             (job.read_bytes, job.uploaded_bytes) = (summary.read_bytes, summary.uploaded_bytes);
+            job.downloaded_bytes = summary.downloaded_bytes;
             job.nodes = reports.iter().map(|(node, _)| (*node).clone()).collect();
         }
         job.reason = reports
@@ -101,6 +108,8 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             .cloned();
         if !job.nodes.is_empty() {
             job.state = BackupJobState::Running;
+        } else if job.in_place {
+            job.reason = Some("waiting for the snapshot, the resize or the engine of the volume".to_owned());
         }
     }
     if tenant.is_some() {

@@ -58,6 +58,8 @@ pub struct StatusInputs<'a> {
     pub schedules: &'a [Schedule],
     /// All targets, as API objects.
     pub targets: &'a [stor_api::objects::Target],
+    /// All mirrors, as API objects.
+    pub mirrors: &'a [stor_api::objects::Mirror],
     /// The damaged backups, ordered by remote.
     pub damaged_backups: &'a [stor_catalogue::backup::Damage],
     /// The latest satellite reports.
@@ -90,6 +92,8 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::versions::checks(inputs.observed, &inputs.engine_rollout));
     checks.extend(super::schedules::checks(inputs.schedules));
     checks.extend(inputs.targets.iter().filter_map(super::targets::health));
+    checks.extend(inputs.mirrors.iter().filter_map(super::mirrors::health));
+    checks.extend(inputs.rows.iter().filter_map(super::mirrors::incomplete_restore));
     checks.extend(super::backup::checks(inputs.damaged_backups));
     checks.extend(recovery::checks(&inputs));
     checks.extend(inputs.ca_rotation.and_then(ca_rotation::unfinished));

@@ -9,6 +9,7 @@ pub mod engine;
 mod evacuation;
 mod fsck;
 mod health;
+mod mirrors;
 mod node;
 mod recovery;
 mod schedules;
@@ -28,6 +29,7 @@ mod waits;
 
 pub use fsck::{consistency_findings, sort_key};
 pub use health::{StatusInputs, status};
+pub use mirrors::mirror;
 pub use node::{class, disk_version, disks, event, mounts, node, node_details, orphans, pool};
 pub use schedules::schedule;
 pub use snapshot::snapshot;

@@ -236,6 +236,7 @@ fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controlle
         snapshots: &[],
         schedules: &[],
         targets: &[],
+        mirrors: &[],
         damaged_backups: &[],
         observed,
         node_rows: &[],

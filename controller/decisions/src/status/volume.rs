@@ -43,6 +43,7 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     let attached = row.row.owner.iter().chain(row.secondaries.keys());
     details.growing_on = attached.filter(is_growing).cloned().collect();
     details.protected = row.protected;
+    (details.standby, details.restore_incomplete) = (row.standby, !row.standby && row.restore.is_some());
     details.locality = locality::status(row, observed);
     details.checksums = super::checksums::status(row, observed);
     details.retired = row.deletion_deferred;

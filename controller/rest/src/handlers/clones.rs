@@ -1,15 +1,17 @@
 //! Handler for cloning a volume.
 
-use axum::Extension;
 use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
 use stor_api::name;
 use stor_api::objects::{RestoreRequest, SnapshotDetails};
 use stor_api::problem::Problem;
-use stor_catalogue::Action;
 use stor_catalogue::command::{CloneSpec, CloneVolume, NewSnapshot};
+use stor_catalogue::{Action, mirror};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::Done;
 use stor_cluster::operations::lookup::{class_of, require_volume};
-use stor_cluster::operations::restore::volume_spec;
+use stor_cluster::operations::restore::{restore, volume_spec};
 use stor_decisions::recovery;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -22,7 +24,8 @@ use crate::response::{HandlerResult, change, no_content};
 /// Clone a volume from its current contents.
 ///
 /// The clone uses a temporary snapshot, which is deleted when the new volume is ready. Until then, the
-/// snapshot shows the progress. After a failure, it shows the error for one minute.
+/// snapshot shows the progress. After a failure, it shows the error for one minute. A standby is cloned from
+/// its last complete snapshot.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = RestoreRequest,
     responses((status = 202, body = SnapshotDetails, description = "The clone has finished when the new volume leaves the state creating"),
@@ -44,6 +47,30 @@ pub(super) async fn create(
     let row = require_volume(&mut view, &volume).await?;
     if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
         return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
+    }
+    if let Some(mirror) = mirror::of(view.rows(), row.row.volume)
+        .await?
+        .filter(|_| row.standby)
+    {
+        drop(view);
+        let point = mirror
+            .applied
+            .filter(|_| mirror.lineage.marker.is_none())
+            .ok_or_else(|| {
+                Failure::conflict(
+                    "not-ready",
+                    format!("standby {volume} has no complete snapshot yet"),
+                )
+                .remedy("wait until `storctl mirror list` shows the state standby")
+            })?;
+        return Ok(
+            match restore(&ctx, &volume, &point.name, &spec, &[], options.into()).await? {
+                Done::Planned(plan) => Json(plan).into_response(),
+                Done::Applied(_) => show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED)
+                    .await
+                    .unwrap_or_else(|_| no_content()),
+            },
+        );
     }
     let wish = volume_spec(&spec, row.row.size, None)?;
     class_of(&mut view, &wish).await?;

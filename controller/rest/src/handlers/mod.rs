@@ -13,6 +13,7 @@ mod events;
 mod io;
 mod join_tokens;
 mod metrics;
+mod mirrors;
 mod node_check;
 mod node_cordon;
 mod node_drain;
@@ -140,6 +141,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(volume_backups::delete), Operator, OwnObjects)
         .route(routes!(volume_backups::verify), Operator, OwnObjects)
         .route(routes!(volume_backups::restore), Operator, OwnObjects)
+        .route(routes!(volume_backups::restore_into), Operator, OwnObjects)
         .route(routes!(volume_backups::jobs), Viewer, OwnObjects)
         .route(routes!(volume_backups::job), Viewer, OwnObjects)
         .route(routes!(volume_backups::cancel), Operator, OwnObjects)
@@ -160,6 +162,13 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(attachments::create), Operator, OwnObjects)
         .route(routes!(attachments::get), Viewer, OwnObjects)
         .route(routes!(attachments::delete), Operator, OwnObjects)
+        .route(routes!(mirrors::list), Viewer, NoTenants)
+        .route(routes!(mirrors::create), Operator, NoTenants)
+        .route(routes!(mirrors::get), Viewer, NoTenants)
+        .route(routes!(mirrors::delete), Operator, NoTenants)
+        .route(routes!(mirrors::demote), Operator, NoTenants)
+        .route(routes!(mirrors::promote), Operator, NoTenants)
+        .route(routes!(mirrors::rejoin), Operator, NoTenants)
         .route(routes!(targets::list), Viewer, NoTenants)
         .route(routes!(targets::create), Admin, NoTenants)
         .route(routes!(targets::get), Viewer, NoTenants)

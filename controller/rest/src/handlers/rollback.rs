@@ -7,18 +7,15 @@ use axum::http::StatusCode;
 use stor_api::objects::VolumeDetails;
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::command::{RollBack, UndoRollBack};
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::command::UndoRollBack;
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
-use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::failure;
+use stor_cluster::operations::rollback::{draft, usable_sources};
 use stor_decisions::recovery;
-use stor_proto::satellite::ReplicaState;
-use stor_replication::ids::{Lineage, ReplicaId};
-use uuid::Uuid;
+use stor_replication::ids::ReplicaId;
 
 use super::volumes::show_volume;
 use crate::extract::{MutationOptions, Params, PathParams};
@@ -52,14 +49,7 @@ pub(super) async fn begin(
             )));
     }
     check_free_space(&mut view, &row, &snapshot, &sources).await?;
-    let action = Action::RollBack(RollBack {
-        volume: row.row.volume,
-        snapshot: snapshot.id,
-        expect: row.row.view.epoch,
-        lineage: Lineage(Uuid::new_v4()),
-        sources: sources.into_keys().collect(),
-        keep_previous: true,
-    });
+    let action = Action::RollBack(draft(&row, &snapshot, &view.observations));
     drop(view);
     let step = format!("roll volume {volume} back to snapshot {volume}@{name}; its current data is lost");
     change(&ctx, options, action, step, async |_| {
@@ -91,40 +81,6 @@ pub(super) async fn undo(
         show_volume(&ctx, &volume, StatusCode::OK).await
     })
     .await
-}
-
-/// Returns the ready snapshot replicas in working pools. One that shares a pool with a failed volume replica
-/// is omitted if there are others, because the same disk would fail again.
-fn usable_sources<'a>(
-    volume: &row::Volume,
-    snapshot: &'a Snapshot,
-    observed: &Observations,
-) -> BTreeMap<ReplicaId, &'a SnapshotReplica> {
-    let failed = |copy: &SnapshotReplica| {
-        volume.row.replicas.iter().any(|(id, member)| {
-            let same_pool = volume
-                .locations
-                .get(id)
-                .is_some_and(|location| location.pool == copy.pool);
-            let report = observed.replica(&member.node, volume.row.volume, *id);
-            same_pool
-                && member.node == copy.node
-                && report.is_some_and(|report| report.state() == ReplicaState::Failed)
-        })
-    };
-    let ready = snapshot
-        .replicas
-        .iter()
-        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
-    let online: BTreeMap<ReplicaId, &SnapshotReplica> = ready
-        .filter(|(_, copy)| {
-            observed.online(&copy.node) && failure(observed, &copy.node, &copy.pool).is_none()
-        })
-        .map(|(replica, copy)| (*replica, copy))
-        .collect();
-    let mut healthy = online.clone();
-    healthy.retain(|_, copy| !failed(copy));
-    if healthy.is_empty() { online } else { healthy }
 }
 
 /// Checks the free space for a rollback. The current data is kept until the new replicas are ready, so a pool

@@ -51,6 +51,7 @@ pub(super) async fn summarize(
     let snapshots =
         snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
     let schedules = super::schedules::summaries(view).await?;
+    let mirrors = stor_cluster::operations::mirror::summaries(view).await?;
     let targets = target::summaries(view).await?;
     let damaged_backups = backup::damaged(view.rows(), None).await?;
     let leaving = nodes.iter().filter_map(|node| {
@@ -87,6 +88,7 @@ pub(super) async fn summarize(
         snapshots: &snapshots,
         schedules: &schedules,
         targets: &targets,
+        mirrors: &mirrors,
         damaged_backups: &damaged_backups,
         observed,
         node_rows: &nodes,

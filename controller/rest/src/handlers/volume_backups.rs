@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreSpec};
+use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
 use stor_api::problem::Problem;
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
@@ -13,6 +13,7 @@ use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Options;
 use stor_cluster::operations::backup::{self, Address, Queued};
+use stor_cluster::operations::restore_in_place;
 use stor_decisions::status;
 
 use crate::auth::authorize::{Authorized, Requirement};
@@ -201,6 +202,25 @@ pub(super) async fn restore(
         &ctx,
         backup::restore(&ctx, address, &spec, params.options()).await?,
     ))
+}
+
+/// Restore a backup into an existing, detached volume, and keep its previous content in a snapshot.
+///
+/// Only the chunks that differ are downloaded. The volume cannot be attached until a restore or a rollback completes.
+#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore-into",
+    operation_id = "backups_restore_into", tag = "backups", request_body = RestoreInto,
+    params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
+    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn restore_into(
+    Extension(ctx): Extension<Context>,
+    PathParams(path): PathParams<BackupPath>,
+    Params(params): Params<JobParams>,
+    Body(into): Body<RestoreInto>,
+) -> HandlerResult {
+    let address = address(&path, params.tenant.as_deref());
+    let queued = restore_in_place::restore(&ctx, address, &into.volume, params.options()).await?;
+    Ok(respond(&ctx, queued))
 }
 
 /// List the unfinished and the recent backup jobs, oldest first.

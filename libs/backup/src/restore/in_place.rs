@@ -35,6 +35,8 @@ pub struct Overwrite {
     pub base: Option<Record>,
     /// The epoch of the engine through which the job writes.
     pub epoch: u64,
+    /// Name of the snapshot that keeps the previous content.
+    pub previous: Option<String>,
 }
 
 /// A volume that is overwritten. As a [`Sink`], it extends the backup's short last chunk with zeroes.

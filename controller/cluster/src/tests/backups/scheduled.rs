@@ -97,6 +97,7 @@ async fn end(c: &mut Catalogue, job: &Job, succeeds: bool) {
         prune,
         discard: false,
         found_damage: !succeeds,
+        found_rival: false,
         record: Some(Record::default()),
     };
     c.run(Action::FinishBackupJob(Box::new(end))).await.unwrap();

@@ -73,6 +73,7 @@ fn blocked_drain_reports_what_blocks_it() {
             snapshots: std::slice::from_ref(&snapshot),
             schedules: &[],
             targets: &[],
+            mirrors: &[],
             damaged_backups: &[],
             observed: &observed,
             node_rows: std::slice::from_ref(&drained),

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::record::{Description, Record};
+use super::{Description, Record};
 
 /// Number of promotions that a record lists. Backups from before them count as diverged, and are not pruned.
 pub const MAX_PROMOTIONS: usize = 32;
@@ -32,7 +32,7 @@ pub struct Lineage {
 pub struct Branch {
     /// 0 for a volume that was never promoted.
     pub generation: u32,
-    /// ID of the cluster.
+    /// ID of the cluster. It is nil in generation 0, which continues if a new cluster adopts the replicas.
     pub cluster: Uuid,
 }
 
@@ -102,10 +102,13 @@ impl Lineage {
 impl Description {
     /// The branch of the backup.
     pub fn branch(&self) -> Branch {
-        Branch {
-            generation: self.lineage.generation(),
-            cluster: self.cluster_id,
-        }
+        let generation = self.lineage.generation();
+        let cluster = if generation == 0 {
+            Uuid::nil()
+        } else {
+            self.cluster_id
+        };
+        Branch { generation, cluster }
     }
 
     /// Orders the backups of one branch.
@@ -182,21 +185,14 @@ pub fn retention_time(new: &Description, other: &Description) -> Option<i64> {
     if !is_related || new.backup.tenant != other.backup.tenant {
         return None;
     }
-    match (&other.run, other.lineage.marker) {
-        (Some(own), _) => {
-            let is_owned =
-                own.schedule_id == run.schedule_id || !is_same_branch && own.schedule == run.schedule;
-            is_owned.then_some(own.planned)
+    let inherited = match (&other.run, other.lineage.marker) {
+        (Some(own), _) if own.schedule_id == run.schedule_id => return Some(own.planned),
+        (Some(own), _) if !is_same_branch && own.schedule == run.schedule => own.planned,
+        (None, Some(Marker::Promoted | Marker::Demoted { .. })) => {
+            other.created.parse::<Timestamp>().ok()?.as_second()
         }
-        // A marker never displaces the new backup, whatever the other cluster's clock says.
-        (None, Some(Marker::Promoted | Marker::Demoted { .. })) => Some(
-            other
-                .created
-                .parse::<Timestamp>()
-                .ok()?
-                .as_second()
-                .min(run.planned - 1),
-        ),
-        (None, Some(Marker::Abandoned) | None) => None,
-    }
+        _ => return None,
+    };
+    // It never displaces the new backup, whatever the other cluster's clock says.
+    Some(inherited.min(run.planned - 1))
 }

@@ -1,0 +1,155 @@
+//! Requests for mirrors: their creation and status here, and the changes of their roles in `switch`.
+
+mod select;
+mod switch;
+
+use std::collections::BTreeMap;
+
+use futures_util::future::BoxFuture;
+use stor_api::name;
+use stor_api::objects::{Mirror, MirrorSpec, RestoreSpec};
+use stor_backup::{Query, Record};
+use stor_catalogue::command::{CreateMirror, NewVolume};
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::{Action, load, mirror, schedule, tenant};
+use stor_decisions::status;
+use stor_replication::ids::VolumeId;
+
+pub use switch::{Switched, switch};
+
+use super::remote_request::MAX_PAGE;
+use super::{Explanation, OperationError, Options, Result, Running, backup};
+use crate::cluster::{Context, ReadView};
+
+/// Maximum number of pages of backups in which the source is looked for.
+const MAX_PAGES: usize = 20;
+/// The limits of `max_age_seconds`: a minute and a year.
+const AGE_LIMITS: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;
+
+fn conflict(title: String, detail: impl Into<String>, remedy: impl Into<String>) -> OperationError {
+    OperationError::Conflict(Explanation::boxed(title, detail, remedy))
+}
+
+/// Builds the API objects of all mirrors, ordered by name.
+pub fn summaries(view: &mut ReadView) -> BoxFuture<'_, Result<Vec<Mirror>>> {
+    Box::pin(async move {
+        let rows = mirror::with_volumes(view.rows()).await?;
+        let schedules = schedule::schedules(view.rows()).await?;
+        let remotes = stor_catalogue::backup::remotes(view.rows()).await?;
+        let now = jiff::Timestamp::now();
+        Ok(rows
+            .iter()
+            .map(|row| status::mirror(row, &schedules, &remotes, &view.observations, now))
+            .collect())
+    })
+}
+
+/// Finds the newest backup of the volume that the request means.
+async fn find_source(ctx: &Context, spec: &MirrorSpec) -> Result<Record> {
+    let source = &spec.source;
+    let (volume, backup_name) = source
+        .split_once('@')
+        .map_or((&**source, None), |(volume, name)| (volume, Some(name)));
+    name::check(name::Kind::Volume, volume).map_err(OperationError::invalid)?;
+    let ambiguous = |detail: String| {
+        conflict(
+            format!("cannot tell which volume {source} means"),
+            detail,
+            format!("name one of its backups with --source {volume}@BACKUP, and its owner with --tenant"),
+        )
+    };
+    let (mut newest, mut next) = (BTreeMap::<_, Record>::new(), Some(String::new()));
+    for page in 0.. {
+        let Some(after) = next else { break };
+        if page == MAX_PAGES {
+            return Err(ambiguous("It has too many backups.".to_owned()));
+        }
+        let query = Query {
+            volume: Some(volume.to_owned()),
+            name: backup_name.map(str::to_owned),
+            tenant: spec.tenant.clone(),
+            after,
+            limit: MAX_PAGE,
+        };
+        let listing = backup::list(ctx, &spec.remote, query).await?;
+        next = listing.next;
+        // A volume that was created again replaces its namesake in the same cluster.
+        for record in listing.entries.into_iter().flat_map(|entry| entry.record) {
+            let key = (
+                record.description.cluster_id,
+                record.description.backup.tenant.clone(),
+            );
+            if newest
+                .get(&key)
+                .is_none_or(|known| known.description.snapshot_id < record.description.snapshot_id)
+            {
+                newest.insert(key, record);
+            }
+        }
+    }
+    let own = load::cluster_id(ctx.read_view().await?.rows()).await?;
+    if newest.keys().any(|(cluster, _)| Some(*cluster) != own) {
+        newest.retain(|(cluster, _), _| Some(*cluster) != own);
+    }
+    let found = newest
+        .values()
+        .max_by_key(|one| one.description.branch())
+        .ok_or_else(|| OperationError::not_found(Kind::Backup, &format!("of volume {source}")))?;
+    match newest
+        .values()
+        .find(|one| one.description.volume_id != found.description.volume_id)
+    {
+        Some(other) => Err(ambiguous(format!(
+            "Backups {} and {} belong to different volumes.",
+            found.description.backup, other.description.backup
+        ))),
+        None => Ok(found.clone()),
+    }
+}
+
+/// Creates an empty standby volume, which the leader then fills.
+pub fn create<'a>(ctx: &'a Context, spec: &'a MirrorSpec, options: Options) -> Running<'a> {
+    Box::pin(async move {
+        name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
+        if spec.max_age_seconds.is_some_and(|age| !AGE_LIMITS.contains(&age)) {
+            return Err(OperationError::invalid(
+                "the maximum age must be between a minute and a year",
+            ));
+        }
+        let record = find_source(ctx, spec).await?;
+        let source = &record.description;
+        // Without its tenant, the promoted volume would be hidden from its workload.
+        if let Some(owner) = &source.backup.tenant
+            && tenant::tenant(ctx.read_view().await?.rows(), owner)
+                .await?
+                .is_none()
+        {
+            return Err(conflict(
+                format!("volume {} belongs to tenant {owner}", spec.source),
+                "This cluster has no such tenant.",
+                format!(
+                    "run `storctl tenant create {owner}` and `storctl remote grant {} {owner}`",
+                    spec.remote
+                ),
+            ));
+        }
+        let volume = RestoreSpec {
+            name: spec.name.clone(),
+            class: spec.class.clone(),
+            replicas: spec.replicas,
+            ..RestoreSpec::default()
+        };
+        let action = |new| {
+            Action::CreateMirror(Box::new(CreateMirror {
+                new: NewVolume {
+                    id: VolumeId(source.volume_id),
+                    ..new
+                },
+                remote: spec.remote.clone(),
+                source: source.backup.volume.clone(),
+                max_age: spec.max_age_seconds,
+            }))
+        };
+        backup::place_for(ctx, (&spec.remote, &record), &volume, &action, options).await
+    })
+}

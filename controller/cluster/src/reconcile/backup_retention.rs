@@ -1,0 +1,67 @@
+//! The retention of a schedule's backups, applied to the list that a node reports with each new one.
+
+use sqlx::SqliteConnection;
+use stor_backup::BackupName;
+use stor_backup::job::{Deletion, OwnedBackup, Summary, Task};
+use stor_catalogue::backup::{self, Job};
+use stor_catalogue::command::NewJob;
+use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
+use stor_decisions::schedule::expired;
+use stor_replication::ids::SnapshotId;
+use uuid::Uuid;
+
+/// The job that deletes the backups that have expired with a new scheduled one.
+pub(super) async fn prune(
+    conn: &mut SqliteConnection,
+    job: &Job,
+    summary: Summary,
+) -> sqlx::Result<Option<NewJob<Deletion>>> {
+    let (Task::Backup(new), Some(run)) = (&job.task, job.task.run()) else {
+        return Ok(None);
+    };
+    let Some(schedule) = schedule::named(conn, &run.schedule)
+        .await?
+        .filter(|one| one.id == run.schedule_id)
+    else {
+        return Ok(None);
+    };
+    let mut owned = summary.owned;
+    owned.sort_by_key(|backup| std::cmp::Reverse(backup.planned));
+    let damaged = backup::damaged(conn, Some(&job.remote)).await?;
+    for backup in &mut owned {
+        backup.is_damaged |= damaged.iter().any(|one| one.snapshot_id == backup.snapshot_id);
+    }
+    // A damaged backup takes no good one's place. It does not expire early either, because it may be repaired.
+    let verdicts = [Content::Uncertain, Content::Good].map(|if_damaged| {
+        let member = |backup: &OwnedBackup| OwnedSnapshot {
+            id: SnapshotId(backup.snapshot_id),
+            planned: backup.planned,
+            content: if backup.is_damaged {
+                if_damaged
+            } else {
+                Content::Good
+            },
+        };
+        expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec)
+    });
+    let has_expired = |id| verdicts.iter().all(|expired| expired.contains(&SnapshotId(id)));
+    owned.retain(|backup| has_expired(backup.snapshot_id) && backup.name != new.backup.name);
+    let named = |volume: Option<String>, name| BackupName {
+        volume: volume.unwrap_or_else(|| new.backup.volume.clone()),
+        name,
+        tenant: new.backup.tenant.clone(),
+    };
+    Ok((!owned.is_empty()).then(|| NewJob {
+        id: Uuid::now_v7(),
+        remote: job.remote.clone(),
+        subject: Deletion {
+            volume_id: new.volume_id,
+            backups: owned
+                .into_iter()
+                .map(|backup| (named(backup.volume, backup.name), backup.snapshot_id))
+                .collect(),
+            run: Some(run.clone()),
+            only_unfinished: false,
+        },
+    }))
+}

@@ -1,0 +1,213 @@
+//! The leader's task for mirrors. It polls their remotes through the storage nodes, and proposes the steps that
+//! [`stor_decisions::mirror`] chooses. A pass never waits for a remote.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use stor_backup::Record;
+use stor_backup::job::History;
+use stor_catalogue::command::{AdvanceMirrors, MirrorStep, RollBack};
+use stor_catalogue::mirror::{self, Mirror};
+use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::{Action, backup, load, snapshot};
+use stor_decisions::mirror::{Facts, decide};
+use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
+
+use super::{Pass, Task, Trigger};
+use crate::cluster::{Cluster, ClusterError, ReadView};
+use crate::operations::{self, remote_request, restore_in_place, rollback};
+
+/// Time between passes.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two polls for one mirror.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of polls in flight for one remote.
+const MAX_POLLS: usize = 8;
+/// Minimum time between the starts of two attempts if the first one has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The task, with what it has read about each mirror in its current role.
+#[derive(Debug, Default)]
+pub(super) struct Mirrors(BTreeMap<Uuid, Watch>);
+
+#[derive(Debug, Default)]
+struct Watch {
+    /// [`Mirror::since`].
+    since: u64,
+    poll: Option<AbortOnDropHandle<operations::Result<History>>>,
+    polled: Option<Instant>,
+    fingerprint: String,
+    history: Option<Result<Vec<Record>, String>>,
+    attempted: Option<Instant>,
+}
+
+impl Watch {
+    /// Takes the result of a finished poll.
+    fn collect(&mut self) {
+        let Some(joined) = self.poll.as_mut().and_then(FutureExt::now_or_never) else {
+            return;
+        };
+        (self.poll, self.polled) = (None, Some(Instant::now()));
+        match joined
+            .map_err(|error| error.to_string())
+            .and_then(|result| result.map_err(|error| error.to_string()))
+        {
+            Ok(History {
+                fingerprint,
+                records: Some(records),
+            }) => (self.fingerprint, self.history) = (fingerprint, Some(Ok(records))),
+            Ok(_) => {}
+            Err(reason) => (self.fingerprint, self.history) = (String::new(), Some(Err(reason))),
+        }
+    }
+}
+
+impl Task for Mirrors {
+    fn name(&self) -> &'static str {
+        "mirrors"
+    }
+
+    fn trigger(&self) -> Trigger {
+        Trigger::Interval(PASS_INTERVAL)
+    }
+
+    fn pass<'a>(&'a mut self, cluster: &'a Arc<Cluster>) -> Pass<'a> {
+        Box::pin(self.reconcile(cluster))
+    }
+}
+
+impl Mirrors {
+    async fn reconcile(&mut self, cluster: &Arc<Cluster>) -> Result<Vec<Action>, ClusterError> {
+        let mut view = cluster.local_read_view().await?;
+        let rows = mirror::with_volumes(view.rows()).await?;
+        let mut before = std::mem::take(&mut self.0);
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
+        for (mirror, _) in &rows {
+            let mut watch = before
+                .remove(&mirror.volume)
+                .filter(|watch| watch.since == mirror.since)
+                .unwrap_or_default();
+            watch.since = mirror.since;
+            watch.collect();
+            self.0.insert(mirror.volume, watch);
+        }
+        for remote in backup::remotes(view.rows()).await? {
+            self.start_polls(cluster, &remote, &rows);
+        }
+        let mut all = BTreeMap::new();
+        for (mirror, volume) in &rows {
+            let Some(watch) = self.0.get(&mirror.volume) else {
+                continue;
+            };
+            let facts = Facts {
+                mirror,
+                volume,
+                staged: match &mirror.staged {
+                    Some(point) => snapshot::snapshot(view.rows(), point.snapshot).await?,
+                    None => None,
+                },
+                history: watch
+                    .history
+                    .as_ref()
+                    .map(|read| read.as_deref().map_err(String::as_str)),
+                may_retry: mirror.error.is_none()
+                    || watch.attempted.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL),
+                new_id: Uuid::now_v7(),
+            };
+            all.insert(mirror.volume, facts);
+        }
+        let mut steps = decide(&all, load::cluster_id(view.rows()).await?.unwrap_or_default());
+        for advance in &mut steps {
+            if let (MirrorStep::Announce(_) | MirrorStep::Update(_), [(id, _)]) =
+                (&advance.step, &*advance.mirrors)
+            {
+                self.0.entry(id.0).or_default().attempted = Some(Instant::now());
+                if let Err(error) = prepare(&mut view, advance).await {
+                    advance.step = MirrorStep::Fail(error.to_string());
+                }
+            }
+        }
+        for (mirror, volume) in &rows {
+            if let Some(again) = stuck_rollback(&mut view, mirror, volume).await? {
+                steps.push(AdvanceMirrors {
+                    mirrors: vec![(again.volume, mirror.revision)],
+                    step: MirrorStep::RollBack(again),
+                });
+            }
+        }
+        Ok(steps.into_iter().map(Action::AdvanceMirrors).collect())
+    }
+
+    /// Polls for the mirrors of one remote that have waited longest.
+    fn start_polls(&mut self, cluster: &Arc<Cluster>, remote: &backup::Remote, rows: &[(Mirror, Volume)]) {
+        let mut due: Vec<_> = rows
+            .iter()
+            .map(|(mirror, _)| mirror)
+            .filter(|one| one.remote == remote.spec.name)
+            .collect();
+        due.sort_by_key(|one| {
+            self.0
+                .get(&one.volume)
+                .map(|watch| (watch.poll.is_none(), watch.polled))
+        });
+        for mirror in due.into_iter().take(MAX_POLLS) {
+            let watch = self.0.entry(mirror.volume).or_default();
+            if watch.poll.is_none() && watch.polled.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+                let poll = remote_request::history(cluster, &remote.spec, mirror, &watch.fingerprint);
+                watch.poll = Some(AbortOnDropHandle::new(tokio::spawn(poll)));
+            }
+        }
+    }
+}
+
+/// Completes the start of a job, and fails if the catalogue would reject it, so that the user learns why.
+async fn prepare(view: &mut ReadView, advance: &mut AdvanceMirrors) -> operations::Result<()> {
+    if let MirrorStep::Update(update) = &mut advance.step {
+        restore_in_place::plan_growth(view, update).await?;
+    }
+    view.check(&Action::AdvanceMirrors(advance.clone())).await??;
+    Ok(())
+}
+
+/// Drafts the rollback of a forced promotion again if it waits for a replica that has failed.
+async fn stuck_rollback(
+    view: &mut ReadView,
+    mirror: &Mirror,
+    volume: &Volume,
+) -> sqlx::Result<Option<RollBack>> {
+    let is_promoting =
+        mirror.is_primary && volume.phase == VolumePhase::Creating && !view.observations.awaits_nodes();
+    let previous = volume
+        .restore
+        .as_ref()
+        .and_then(|state| Some(state.previous.as_ref()?.0));
+    let Some(point) = mirror
+        .applied
+        .as_ref()
+        .filter(|point| is_promoting && previous == Some(point.snapshot))
+    else {
+        return Ok(None);
+    };
+    let Some(snapshot) = snapshot::snapshot(view.rows(), point.snapshot).await? else {
+        return Ok(None);
+    };
+    // Only the nodes of this attempt count, so that two failing ones cannot take turns.
+    let nodes: Vec<_> = volume
+        .row
+        .in_sync()
+        .filter_map(|id| Some(&volume.row.replicas.get(&id)?.node))
+        .collect();
+    let mut again = rollback::draft(volume, &snapshot, &view.observations);
+    again.sources.retain(|id| {
+        snapshot
+            .replicas
+            .get(id)
+            .is_some_and(|copy| nodes.contains(&&copy.node))
+    });
+    Ok((1..nodes.len()).contains(&again.sources.len()).then_some(again))
+}

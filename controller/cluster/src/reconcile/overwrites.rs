@@ -1,0 +1,82 @@
+//! The node of a restore into an existing volume. The job runs where the volume's maintenance engine does.
+
+use std::time::Duration;
+
+use sqlx::SqliteConnection;
+use stor_backup::job::Overwrite;
+use stor_catalogue::load;
+use stor_catalogue::snapshot::{self, SnapshotPhase};
+use stor_decisions::observed::Observations;
+use stor_proto::Features;
+use stor_proto::satellite::EngineState;
+use stor_replication::ids::VolumeId;
+use uuid::Uuid;
+
+/// Whether the engine to which a running job is bound still has the volume.
+pub(super) async fn has_engine(conn: &mut SqliteConnection, task: &Overwrite) -> sqlx::Result<bool> {
+    let volume = load::volume(conn, VolumeId(task.target)).await?;
+    Ok(volume.is_some_and(|volume| volume.row.owner.is_some() && volume.row.view.epoch.0 == task.epoch))
+}
+
+/// Returns the node for a queued job, `None` if the job must wait, or the reason why it fails.
+pub(super) async fn node(
+    conn: &mut SqliteConnection,
+    (id, task): (Uuid, &Overwrite),
+    observed: &Observations,
+    node_timeout: Duration,
+) -> sqlx::Result<Result<Option<String>, String>> {
+    let Some(volume) = load::volume(conn, VolumeId(task.target)).await? else {
+        return Ok(Err("the volume was deleted".to_owned()));
+    };
+    // Nothing is overwritten before a snapshot keeps it. A standby that has lost its snapshot needs the update.
+    let unwritten = volume
+        .restore
+        .as_ref()
+        .filter(|state| !state.has_written && !volume.standby);
+    if let Some((previous, name)) = unwritten.and_then(|state| state.previous.as_ref()) {
+        match snapshot::snapshot(conn, *previous).await? {
+            Some(one) if one.phase == SnapshotPhase::Ready => {}
+            Some(one) if one.is_live() => return Ok(Ok(None)),
+            other => {
+                let reason = other.map(|one| one.reason).unwrap_or_default();
+                return Ok(Err(format!(
+                    "nothing was written, because snapshot {name} failed: {reason}"
+                )));
+            }
+        }
+    }
+    let (row, size) = (&volume.row, task.record.description.size_bytes);
+    if volume.grow_to.unwrap_or(row.size) < size {
+        return Ok(Err("the resize of the volume was cancelled".to_owned()));
+    }
+    if row
+        .in_sync()
+        .filter_map(|id| row.replicas.get(&id))
+        .all(|member| observed.silence(&member.node) >= node_timeout)
+    {
+        return Ok(Err("the nodes of the volume's replicas are offline".to_owned()));
+    }
+    let Some((node, report)) = row
+        .owner
+        .as_ref()
+        .and_then(|node| Some((node, observed.node(node)?)))
+    else {
+        return Ok(Ok(None));
+    };
+    if !report.features.contains(Features::MIRRORS) {
+        return Ok(Err(
+            "a satellite is too old to restore into a volume; upgrade the satellites".to_owned(),
+        ));
+    }
+    // The job's own deadline ends the wait for a suspended engine.
+    let is_up = observed
+        .engine(node, row.volume, row.view.epoch.0)
+        .is_some_and(|engine| matches!(engine.state(), EngineState::Serving | EngineState::Suspended));
+    let stays = volume.attachment.as_ref().is_some_and(|one| !one.detaching);
+    // The report of an earlier attempt would be taken for that of the new one.
+    Ok(Ok((is_up
+        && stays
+        && row.size >= size
+        && !report.backup_jobs.contains_key(&id))
+    .then(|| node.clone())))
+}

@@ -1,0 +1,186 @@
+//! The API object and the health checks of a mirror, and the check for an incomplete restore.
+
+use jiff::{SignedDuration, Timestamp};
+use stor_api::objects::{Check, Mirror, MirrorState, Severity};
+use stor_backup::lineage::Marker;
+use stor_catalogue::backup::Remote;
+use stor_catalogue::mirror as row;
+use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::schedule::Schedule;
+
+use super::health::check;
+use crate::observed::Observations;
+use crate::schedule::Cron;
+
+/// Time for a backup and an update after the second run that a standby lacks.
+const TRANSFER_ALLOWANCE: SignedDuration = SignedDuration::from_mins(5);
+/// The age limit of a standby whose source has no known schedule.
+const DEFAULT_MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
+/// The warning of a primary whose standbys get nothing.
+const UNSCHEDULED: &str = "no active schedule backs the volume up to the mirror's remote";
+
+/// Builds the API object.
+pub fn mirror(
+    (row, volume): &(row::Mirror, Volume),
+    schedules: &[Schedule],
+    remotes: &[Remote],
+    observed: &Observations,
+    now: Timestamp,
+) -> Mirror {
+    let mut mirror = Mirror::default();
+    (mirror.name, mirror.remote, mirror.source) =
+        (volume.name.clone(), row.remote.clone(), row.source.clone());
+    (mirror.volume_id, mirror.tenant) = (row.volume.to_string(), volume.spec.tenant.clone());
+    (mirror.size_bytes, mirror.encrypted) = (volume.row.size, volume.format.wrapped_key.is_some());
+    (mirror.properties, mirror.created) = (volume.properties.clone(), row.created.clone());
+    mirror.state = match row.lineage.marker {
+        Some(Marker::Demoted { .. }) => MirrorState::Demoting,
+        Some(Marker::Abandoned) => MirrorState::Rejoining,
+        Some(Marker::Promoted) if volume.phase == VolumePhase::Creating => MirrorState::Promoting,
+        _ if row.is_primary => MirrorState::Primary,
+        _ if row.wants_promotion => MirrorState::Promoting,
+        _ if row.followed().is_some() => MirrorState::Standby,
+        _ => MirrorState::Syncing,
+    };
+    mirror.generation = row.lineage.generation();
+    if let Some(point) = row.applied.as_ref().filter(|_| !row.lineage.is_final()) {
+        let backup = &point.record.description;
+        (mirror.backup, mirror.data_time) = (Some(backup.backup.to_string()), Some(backup.created.clone()));
+        if !row.is_primary {
+            (mirror.generation, mirror.snapshot) = (backup.lineage.generation(), Some(point.name.clone()));
+        }
+    }
+    (mirror.diverged_snapshot, mirror.max_age_seconds) = (row.diverged.clone(), row.max_age);
+    mirror.group = row.findings.schedule.as_ref().map(|(name, _)| name.clone());
+    mirror.behind = row.follows() && deadline(row).is_some_and(|deadline| deadline < now);
+    mirror.job = row.job.map(|id| id.to_string());
+    let is_stopped = row.lineage.is_aside && row.lineage.marker.is_none();
+    mirror.conflict = row.findings.conflict.clone().or(is_stopped.then(|| {
+        "the catalogue was restored, and the volume may have been promoted since it was saved".to_owned()
+    }));
+    mirror.reason = row.findings.outage.clone().or(row.error.clone());
+    let mut active = schedules
+        .iter()
+        .filter(|one| !one.spec.paused && one.spec.remote.as_ref() == Some(&row.remote));
+    if !active.any(|one| one.covers_volume(volume)) {
+        let tenant = volume.spec.tenant.as_deref();
+        if row.is_primary {
+            mirror.warnings.push(UNSCHEDULED.to_owned());
+        } else if !remotes
+            .iter()
+            .any(|one| one.spec.name == row.remote && one.is_granted_to(tenant))
+        {
+            mirror.warnings.push(format!(
+                "backups after a promotion need `storctl remote grant {} {}`",
+                row.remote,
+                tenant.unwrap_or_default()
+            ));
+        }
+    }
+    if let Some(pool) = copying_pool(volume, observed).filter(|_| !row.is_primary) {
+        mirror.warnings.push(format!(
+            "{pool} cannot share blocks, so each update copies the whole volume; use XFS, btrfs or LVM thin"
+        ));
+    }
+    mirror
+}
+
+/// The time from which a standby is behind.
+fn deadline(row: &row::Mirror) -> Option<Timestamp> {
+    let applied = row
+        .applied
+        .as_ref()
+        .map(|point| &point.record.description.created);
+    let since: Timestamp = applied.unwrap_or(&row.created).parse().ok()?;
+    match (row.max_age, &row.findings.schedule) {
+        (Some(seconds), _) => since.checked_add(SignedDuration::from_secs(seconds.try_into().ok()?)),
+        (None, Some((_, spec))) => {
+            let cron = Cron::of(spec).ok()?;
+            cron.next_after(cron.next_after(since)?)?
+                .checked_add(TRANSFER_ALLOWANCE)
+        }
+        (None, None) => since.checked_add(DEFAULT_MAX_AGE),
+    }
+    .ok()
+}
+
+fn copying_pool(volume: &Volume, observed: &Observations) -> Option<String> {
+    volume.locations.iter().find_map(|(id, location)| {
+        let (node, pool) = (&volume.row.replicas.get(id)?.node, &location.pool);
+        (observed.node(node)?.pools.get(pool)?.snapshots == "copy").then(|| format!("pool {pool} on {node}"))
+    })
+}
+
+pub(super) fn health(mirror: &Mirror) -> Option<Check> {
+    let name = &mirror.name;
+    let reason = mirror
+        .reason
+        .as_ref()
+        .map(|reason| format!(": {reason}"))
+        .unwrap_or_default();
+    let (code, severity, problem, remedy) = if let Some(conflict) = &mirror.conflict {
+        let remedy = format!(
+            "in the cluster whose data is to be set aside, detach the volume and run storctl mirror rejoin {name}"
+        );
+        (
+            "MIRROR_CONFLICT",
+            Severity::Error,
+            format!("has diverged: {conflict}"),
+            remedy,
+        )
+    } else if mirror.behind {
+        let age = mirror
+            .data_time
+            .as_ref()
+            .map_or("no complete data".to_owned(), |time| {
+                format!("the data of {time}")
+            });
+        let remedy =
+            format!("check the primary's schedule and the remote; see storctl mirror describe {name}");
+        (
+            "MIRROR_BEHIND",
+            Severity::Warning,
+            format!("has {age}{reason}"),
+            remedy,
+        )
+    } else if mirror.warnings.iter().any(|warning| warning == UNSCHEDULED) {
+        let remedy = format!(
+            "create or resume a schedule with --remote {}, or run storctl mirror delete {name}",
+            mirror.remote
+        );
+        (
+            "MIRROR_UNSCHEDULED",
+            Severity::Warning,
+            format!("is the primary, but {UNSCHEDULED}"),
+            remedy,
+        )
+    } else {
+        return None;
+    };
+    Some(check(
+        code,
+        severity,
+        format!("mirror {name} {problem}"),
+        format!("volume/{name}"),
+        &remedy,
+    ))
+}
+
+pub(super) fn incomplete_restore(volume: &Volume) -> Option<Check> {
+    let is_left = !volume.standby && volume.phase == VolumePhase::Available && !volume.deletion_deferred;
+    let (name, state) = (
+        &volume.name,
+        volume
+            .restore
+            .as_ref()
+            .filter(|state| is_left && state.job.is_none())?,
+    );
+    let message = format!("volume {name} is partly restored and cannot be attached");
+    Some(check(
+        "RESTORE_INCOMPLETE",
+        Severity::Warning,
+        message,
+        format!("volume/{name}"),
+        &state.remedy(name),
+    ))
+}
