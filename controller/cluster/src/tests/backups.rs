@@ -18,7 +18,9 @@ use super::*;
 use crate::reconcile::backups::Dispatcher;
 use crate::samples::at;
 
+mod mirrors;
 mod scheduled;
+mod site;
 
 const JOB: Uuid = Uuid::from_u128(77);
 
