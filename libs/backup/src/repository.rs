@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use uuid::Uuid;
 
 use crate::backup::{self, Tuning};
@@ -22,10 +22,14 @@ use crate::volume::{CONCURRENT_READS, Volume, list_records, read_record};
 use crate::{collect, probe, restore};
 
 const MAX_PAGE: usize = 1000;
+const MAX_UNLOCKED: usize = 16;
 const CONCURRENT_LISTINGS: usize = 16;
 
 /// Limits concurrent key derivations, which take 32 MiB each.
 static KEY_DERIVATIONS: Semaphore = Semaphore::const_new(2);
+/// The keys of recently opened repositories, by a hash of the repository file and the passphrase. Every poll of a
+/// mirror opens its repository, and would otherwise run Argon2.
+static UNLOCKED: Mutex<Vec<(blake3::Hash, Keys)>> = Mutex::const_new(Vec::new());
 
 /// An open repository. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -68,11 +72,20 @@ async fn unlock(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys
              create it again",
         ));
     }
-    with_passphrase(settings, move |passphrase| {
-        Ok((header.id, header.unlock(passphrase)?))
-    })
-    .await
-    .map(Some)
+    let id = header.id;
+    let Some(Secret(passphrase)) = &settings.passphrase else {
+        return Ok(Some((id, header.unlock(None)?)));
+    };
+    let tag = blake3::keyed_hash(blake3::hash(&stored).as_bytes(), passphrase.as_bytes());
+    if let Some((_, keys)) = UNLOCKED.lock().await.iter().find(|(known, _)| *known == tag) {
+        return Ok(Some((id, keys.clone())));
+    }
+    let keys = with_passphrase(settings, move |passphrase| header.unlock(passphrase)).await?;
+    let mut unlocked = UNLOCKED.lock().await;
+    unlocked.retain(|(known, _)| *known != tag);
+    unlocked.insert(0, (tag, keys.clone()));
+    unlocked.truncate(MAX_UNLOCKED);
+    Ok(Some((id, keys)))
 }
 
 async fn initialize(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys)>> {

@@ -315,3 +315,21 @@ async fn next_backup_removes_the_upload_of_a_failed_one() {
         (0, 1)
     );
 }
+
+#[tokio::test]
+async fn remembered_key_needs_the_same_passphrase_and_repository() {
+    for _ in 0..2 {
+        let target = Target::new(Some("right")).await;
+        let snapshot = Snapshot::first(Image::new(MIB));
+        snapshot.back_up(&target.repository).await.unwrap();
+        for passphrase in ["right", "wrong", "right"] {
+            match Repository::open(&settings(&target.root, Some(passphrase)), Patience::Background).await {
+                Ok(opened) if passphrase == "right" => snapshot.assert_restores(&opened).await,
+                other => assert_eq!(
+                    (passphrase, other.unwrap_err().kind()),
+                    ("wrong", ErrorKind::Passphrase)
+                ),
+            }
+        }
+    }
+}
