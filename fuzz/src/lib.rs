@@ -86,6 +86,7 @@ pub const ENTRIES: &[Entry] = &[
     entry("replica", replica::requests, 4 << 10, 4 << 20),
     entry("engine", engine::responses, 4 << 10, 4 << 20),
     entry("nbd-handshake", nbd::handshake, 64, 64 << 10),
+    entry("nbd-block-status", nbd::block_status, 64, 4 << 10),
     entry("nbd-requests", nbd::requests, 64, 4 << 10),
     entry("fuse", kernel::requests, 64, 64 << 10),
     entry("mountinfo", mountinfo::table, 16, 4 << 10),

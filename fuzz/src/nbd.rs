@@ -1,5 +1,6 @@
-//! Fuzz entries for the handshake and the requests of an NBD client.
+//! Fuzz entries for the handshake and the requests of an NBD client, and for a server's block status.
 
+use stor_transport::nbd::client::read_block_status;
 use stor_transport::nbd::{
     Abort, Command, Export, Handshake, Negotiated, Progress, REQUEST_BYTES, Rejection, parse_request,
 };
@@ -103,5 +104,15 @@ pub(crate) fn requests(input: &[u8]) {
             checked.is_err() || !writes || !export.read_only,
             "{request:?} was accepted on a read-only export"
         );
+    }
+}
+
+/// An accepted reply must make progress, and report sorted extents within the part that it covers.
+pub(crate) fn block_status(mut input: &[u8]) {
+    let mut rest = 0..SIZE;
+    if let Ok(extents) = read_block_status(&mut input, 0, &mut rest) {
+        assert!((1..=SIZE).contains(&rest.start) && rest.end == SIZE);
+        let bounds = extents.iter().flat_map(|extent| [extent.start, extent.end]);
+        assert!(bounds.chain([rest.start]).is_sorted());
     }
 }
