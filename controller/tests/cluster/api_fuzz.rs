@@ -22,9 +22,11 @@ use crate::random::Random;
 use crate::volumes::{on, spec};
 
 const REQUESTS: u64 = 2000;
-/// Maximum size of any response. It is far above the size of any object or problem, and the test creates only
+/// Maximum size of a response. It is far above the size of any object or problem, and the test creates only
 /// a few objects.
 const MAX_RESPONSE_BYTES: usize = 512 << 10;
+/// Maximum size of the catalogue's backup, in which every table and index takes at least one page.
+const MAX_CATALOGUE_BYTES: usize = 1 << 20;
 
 /// Maximum size of a problem document for any request. It leaves space for a placement error, which lists
 /// every node.
@@ -89,7 +91,12 @@ async fn send(http: &reqwest::Client, url: &str, request: &Request) -> (StatusCo
         .await
         .unwrap_or_else(|error| panic!("{label}: {error}"));
     assert!(!status.is_server_error(), "{label}: {status} {body:?}");
-    assert!(body.len() <= MAX_RESPONSE_BYTES, "{label}: {} bytes", body.len());
+    let limit = if path == "/api/v1/backup" {
+        MAX_CATALOGUE_BYTES
+    } else {
+        MAX_RESPONSE_BYTES
+    };
+    assert!(body.len() <= limit, "{label}: {} bytes", body.len());
     let content_type = kind.as_ref().map(|kind| kind.to_str().unwrap());
     if let Err(error) = openapi::check_response(&request.method, &path, status.as_u16(), content_type, &body)
     {

@@ -53,7 +53,7 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
     let _satellites = storage(&controllers, 2).await;
     let (leader, admin) = (&controllers[0], controllers[0].client());
     let tenant = bearer(leader.url(), &tenant_token(&controllers, "a", 5, 1 << 30).await);
-    for (owner, name) in [(&tenant, "db1"), (&tenant, "db2"), (&admin, "db3")] {
+    for (owner, name) in [(&tenant, "db0"), (&tenant, "db2"), (&admin, "db3")] {
         owner.create_volume(&sized(name, 1 << 20)).await.unwrap();
     }
     let remote = json!({"name": "r", "url": "file:///backups", "tenants": ["a"]});
@@ -65,14 +65,14 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
         .send(calls::create_mirror(&from_value(mirror).unwrap()))
         .await
         .unwrap();
-    back_up(leader, "db1").await;
+    back_up(leader, "db0").await;
 
-    let last = tenant.volume_details("db1").await.unwrap().last_backup.unwrap();
+    let last = tenant.volume_details("db0").await.unwrap().last_backup.unwrap();
     assert_eq!([last.remote, last.name], ["r", "first"]);
     assert_eq!(tenant.volume_details("db2").await.unwrap().schedules, ["yearly"]);
     let metrics = tenant.volume_metrics().await.unwrap();
     assert!(
-        metrics.contains(&sample("last_backup", "db1", &last.created)),
+        metrics.contains(&sample("last_backup", "db0", &last.created)),
         "{metrics}"
     );
     assert!(
@@ -98,7 +98,7 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
 
     assert_eq!(without_backup(&tenant, 24).await, ["db2"]);
     assert_eq!(without_backup(&admin, 24).await, ["db2", "db3"]);
-    assert_eq!(without_backup(&admin, 0).await, ["db1", "db2", "db3"]);
+    assert_eq!(without_backup(&admin, 0).await, ["db0", "db2", "db3"]);
     let list = async |query| {
         leader
             .get(&format!("/api/v1/volumes?no_backup_within={query}"))
@@ -115,7 +115,7 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
         ))
         .await
         .unwrap();
-    assert_eq!(without_backup(&tenant, 24).await, ["db1", "db2"]);
+    assert_eq!(without_backup(&tenant, 24).await, ["db0", "db2"]);
     assert!(tenant.volume_details("db2").await.unwrap().schedules.is_empty());
     assert!(!tenant.volume_metrics().await.unwrap().contains("_timestamp_"));
 }
