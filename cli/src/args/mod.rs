@@ -408,6 +408,7 @@ mod tests {
 
     #[test]
     fn stable_command_lines_parse() {
+        let mut program = command();
         for line in [
             "quickstart --dir d --nodes 3 --once",
             "quickstart --empty",
@@ -491,7 +492,7 @@ mod tests {
             "--url http://a:1 --url http://b:2 --token-file t --ca-file c -o yaml --no-color --timeout 5s node list",
         ] {
             let words = std::iter::once("storctl").chain(line.split(' '));
-            if let Err(error) = command().try_get_matches_from(words) {
+            if let Err(error) = program.try_get_matches_from_mut(words) {
                 panic!("{line}: {error}");
             }
         }

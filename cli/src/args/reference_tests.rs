@@ -31,6 +31,7 @@ fn every_command_has_an_example() {
 
 #[test]
 fn every_example_parses() {
+    let mut program = command();
     for (_, line) in examples::all() {
         // Every second part is between quotes.
         let parts = line.split('"').enumerate();
@@ -38,7 +39,7 @@ fn every_example_parses() {
             0 => part.split_whitespace().collect(),
             _ => vec![part],
         });
-        if let Err(error) = command().try_get_matches_from(words) {
+        if let Err(error) = program.try_get_matches_from_mut(words) {
             panic!("{line}: {error}");
         }
     }
