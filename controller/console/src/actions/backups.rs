@@ -93,7 +93,7 @@ pub(super) const ACTIONS: &[Action] = &[
             required("url", "URL", Text, "", "s3://BUCKET/PREFIX or file:///PATH"),
             optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3"),
             optional("region", "Region", Text, "--region", "us-east-1"),
-            optional("proxy", "Proxy URL", Secret, "--proxy", "none"),
+            optional("proxy", "Proxy URL", Secret, "--proxy-file", "none"),
             optional(
                 "virtual_hosted",
                 "Put the bucket into the host name",
@@ -177,7 +177,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--no-endpoint-ca",
                 "",
             ),
-            optional("proxy", "Proxy URL", Secret, "--proxy", "unchanged"),
+            optional("proxy", "Proxy URL", Secret, "--proxy-file", "unchanged"),
             optional("no_proxy", "Use no proxy", Switch, "--proxy ''", ""),
             optional(
                 "virtual_hosted",

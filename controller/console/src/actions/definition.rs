@@ -33,7 +33,7 @@ pub(super) enum Kind {
     OneOf(&'static [&'static str]),
     /// The name of one of the objects that this API path lists.
     NameFrom(&'static str),
-    /// A password field. No page contains its value.
+    /// A password field. No page contains its value, and `storctl` takes it from a file.
     Secret,
     /// A password field that must equal the field of this name. It is not sent.
     Repeat(&'static str),
@@ -290,13 +290,8 @@ impl Action {
                 (names, Kind::Names) => line.extend(items(names).map(|name| format!(" {}", quote(name)))),
                 _ if field.flag.is_empty() => {}
                 ("", _) if !field.is_required => {}
-                (_, Kind::Switch) => line.extend([" ", field.flag]),
-                (value, Kind::YesNo) => {
-                    line.extend([" ", field.flag, if value == "yes" { "" } else { "=false" }]);
-                }
-                (_, Kind::Secret) if !field.flag.ends_with("-file") => {
-                    line.extend([" ", field.flag, " ", &word(field.name, "")]);
-                }
+                ("no", Kind::YesNo) => line.extend([" --no-", field.flag.trim_start_matches('-')]),
+                (_, Kind::Switch | Kind::YesNo) => line.extend([" ", field.flag]),
                 (_, Kind::Secret | Kind::Pem) => line.extend([" ", field.flag, " FILE"]),
                 (value, _) => line.extend([" ", field.flag, " ", &word(field.name, value)]),
             }

@@ -227,7 +227,7 @@ mod tests {
                 "remote-connection",
                 "remote=r&proxy=http://u:p@h&no_region=on&virtual_hosted=no",
                 json!({"proxy": "http://u:p@h", "region": "", "virtual_hosted": false}),
-                "storctl remote set r --region '' --proxy PROXY --virtual-hosted=false",
+                "storctl remote set r --region '' --proxy-file FILE --no-virtual-hosted",
             ),
             (
                 "schedule-resume",
