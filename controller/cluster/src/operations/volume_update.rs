@@ -94,7 +94,7 @@ async fn grow_to(
     let grows = bytes > volume.row.size;
     if grows && volume.standby {
         let title = format!("cannot resize standby {}", volume.name);
-        return Err(OperationError::Conflict(super::Explanation::boxed(
+        return Err(OperationError::Conflict(Explanation::boxed(
             title,
             "",
             "resize its primary",
