@@ -39,3 +39,4 @@ pub use record::{BackupName, Description, Entry, Listing, Query, Record, Run, li
 pub use repository::Repository;
 pub use settings::{Credentials, Secret, Settings};
 pub use store::Patience;
+pub use store::http::http_client;

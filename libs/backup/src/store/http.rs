@@ -1,4 +1,4 @@
-//! The HTTP client for S3.
+//! The HTTP client for S3, which the controller also uses for other external services.
 
 use std::time::Duration;
 
@@ -8,6 +8,32 @@ use reqwest::StatusCode;
 use reqwest::header::{CONTENT_RANGE, RANGE};
 
 use super::Patience;
+
+fn builder() -> reqwest::ClientBuilder {
+    // reqwest panics without a default provider. An error means that one is installed already.
+    #[expect(deprecated, reason = "all crates use the ring provider")]
+    drop(rustls::crypto::ring::default_provider().install_default());
+    reqwest::Client::builder()
+        .http1_only()
+        .redirect(reqwest::redirect::Policy::none())
+        .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
+        .no_proxy()
+}
+
+/// A client that follows no redirect and uses no proxy. It trusts `ca_pem`, or else the system's roots.
+pub fn http_client(ca_pem: Option<&str>, timeout: Duration) -> Result<reqwest::Client, String> {
+    let new = || builder().timeout(timeout);
+    match ca_pem {
+        Some(pem) => new()
+            .tls_backend_preconfigured(
+                super::tls::trusting(pem).ok_or("the CA file has no valid PEM certificate")?,
+            )
+            .build(),
+        // Plain HTTP must work on a machine without certificates.
+        None => new().build().or_else(|_| new().tls_certs_only([]).build()),
+    }
+    .map_err(|error| error.to_string())
+}
 
 #[derive(Debug)]
 pub(super) struct Connector {
@@ -23,22 +49,15 @@ pub(super) struct Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // reqwest panics without a default provider. An error means that one is installed already.
-        #[expect(deprecated, reason = "all crates use the ring provider")]
-        drop(rustls::crypto::ring::default_provider().install_default());
         let (connect, request) = match self.patience {
             Patience::Interactive => (3, 6),
             Patience::Background => (10, 200),
         };
         let allow_http = options.get_config_value(&ClientConfigKey::AllowHttp);
-        let mut builder = reqwest::Client::builder()
+        let mut builder = builder()
             .https_only(allow_http.as_deref() != Some("true"))
-            .http1_only()
             .connect_timeout(Duration::from_secs(connect))
-            .timeout(Duration::from_secs(request))
-            .redirect(reqwest::redirect::Policy::none())
-            .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
-            .no_proxy();
+            .timeout(Duration::from_secs(request));
         if let Some(proxy) = self.proxy.clone() {
             let service = self.service.origin();
             builder = builder.proxy(reqwest::Proxy::custom(move |url| {

@@ -1,7 +1,7 @@
 //! Object storage: the requests that a repository needs, each with a deadline.
 
 mod directory;
-mod http;
+pub(crate) mod http;
 pub(crate) mod s3;
 mod tls;
 
