@@ -26,6 +26,7 @@ mod target;
 mod tenant;
 mod token;
 mod volume;
+mod webhook;
 
 pub use annotation::Annotation;
 pub use backup::{
@@ -40,7 +41,7 @@ pub use format::{
     AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, Rekey, VolumeDetails, VolumeRequest,
 };
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
-pub use io::{IoRates, IoReport, IoSample, NamedIo};
+pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
 pub use mirror::{Mirror, MirrorSpec, MirrorState, MirrorSwitch, MirrorsSwitched};
 pub use node::{
@@ -60,13 +61,14 @@ pub use snapshot::{
     SnapshotSpec, SnapshotState, SnapshotsSpec,
 };
 pub use target::{Target, TargetChange, TargetMove, TargetProtocol, TargetSecrets, TargetSpec, TargetState};
-pub use tenant::{Tenant, TenantChange, TenantSpec};
+pub use tenant::{Tenant, TenantChange, TenantDetails, TenantSpec};
 pub use token::{Audited, Identity, NewToken, Token, TokenDetails, TokenRequest, TokenRole, TokenSpec};
 pub use volume::{
     Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, Deletion, Limits,
     PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,
     TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec, VolumeState,
 };
+pub use webhook::{Webhook, WebhookDelivery, WebhookSpec};
 
 /// A page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -2,7 +2,8 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    JoinToken, JoinTokenSpec, NewToken, Tenant, TenantChange, TenantSpec, TokenRenewed, TokenRequest,
+    JoinToken, JoinTokenSpec, Limits, NewToken, Tenant, TenantChange, TenantDetails, TenantSpec,
+    TokenRenewed, TokenRequest,
 };
 
 /// Creates a join token for a node or controller.
@@ -19,6 +20,13 @@ pub fn create_tenant(spec: &TenantSpec) -> Call<Tenant> {
 pub fn change_tenant(name: &str, change: &TenantChange) -> Call<Tenant> {
     Call::new(Method::PATCH, &["tenants", name])
         .body(change)
+        .returning()
+}
+
+/// Replaces the I/O ceiling for each volume of a tenant.
+pub fn set_tenant_ceiling(name: &str, ceiling: &Limits) -> Call<TenantDetails> {
+    Call::new(Method::POST, &["tenants", name, "ceiling"])
+        .body(ceiling)
         .returning()
 }
 

@@ -1,10 +1,10 @@
-//! Calls for nodes, pools, controllers and engines.
+//! Calls for nodes, pools, controllers, engines and webhooks.
 
 use super::{Call, Method};
 use crate::maintenance::{PoolReplacement, Rebalance, RebalanceSpec};
 use crate::objects::{
     EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeCheck, NodeDetails, NodeSpec, NodeUpdate,
-    OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec,
+    OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec, Webhook, WebhookDelivery, WebhookSpec,
 };
 
 /// Registers a node.
@@ -120,4 +120,19 @@ pub fn roll_back_engines(spec: &EngineRollbackSpec) -> Call<EngineRollout> {
     Call::new(Method::POST, &["engines", "rollback"])
         .body(spec)
         .returning()
+}
+
+/// Creates a webhook.
+pub fn create_webhook(spec: &WebhookSpec) -> Call<Webhook> {
+    Call::new(Method::POST, &["webhooks"]).body(spec).returning()
+}
+
+/// Sends a test message. A failed delivery is a result, not an error.
+pub fn test_webhook(name: &str) -> Call<WebhookDelivery> {
+    Call::new(Method::POST, &["webhooks", name, "test"]).returning()
+}
+
+/// Deletes a webhook.
+pub fn delete_webhook(name: &str) -> Call<()> {
+    Call::new(Method::DELETE, &["webhooks", name])
 }

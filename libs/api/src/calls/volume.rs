@@ -3,7 +3,7 @@
 use super::{Call, Method};
 use crate::objects::{
     AdoptionRequest, Attachment, AttachmentSpec, ChecksumChange, Checksums, ClassChange, ClassDetails,
-    ClassRequest, Plan, Rekey, ReplicaCountChange, ReplicaSpec, ScrubSpec, Volume, VolumeChange,
+    ClassRequest, Limits, Plan, Rekey, ReplicaCountChange, ReplicaSpec, ScrubSpec, Volume, VolumeChange,
     VolumeDetails, VolumeRequest,
 };
 use crate::transfer::{ExportRequest, ImportRequest, ImportSummary, Transfer};
@@ -17,6 +17,13 @@ pub fn create_class(request: &ClassRequest) -> Call<ClassDetails> {
 pub fn change_class(name: &str, change: &ClassChange) -> Call<ClassDetails> {
     Call::new(Method::PATCH, &["classes", name])
         .body(change)
+        .returning()
+}
+
+/// Replaces the I/O ceiling for each volume of a class.
+pub fn set_class_ceiling(name: &str, ceiling: &Limits) -> Call<ClassDetails> {
+    Call::new(Method::POST, &["classes", name, "ceiling"])
+        .body(ceiling)
         .returning()
 }
 

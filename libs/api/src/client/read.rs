@@ -7,7 +7,8 @@ use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
     Engine, EngineRollout, Event, IoReport, Mirror, Mount, Node, NodeDetails, Orphan, Page, Pool,
     PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck,
-    Target, TargetSecrets, Tenant, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
+    Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
+    Webhook,
 };
 
 impl Client {
@@ -49,6 +50,21 @@ impl Client {
     /// One tenant.
     pub async fn tenant(&self, name: &str) -> Result<Tenant, Error> {
         self.get(&format!("/api/v1/tenants/{}", segment(name))).await
+    }
+
+    /// All tenants with their I/O ceilings.
+    pub async fn tenants_details(&self) -> Result<Vec<TenantDetails>, Error> {
+        self.list("/api/v1/tenants", &Filter::default()).await
+    }
+
+    /// One tenant with its I/O ceiling.
+    pub async fn tenant_details(&self, name: &str) -> Result<TenantDetails, Error> {
+        self.get(&format!("/api/v1/tenants/{}", segment(name))).await
+    }
+
+    /// All webhooks, without their secrets.
+    pub async fn webhooks(&self) -> Result<Vec<Webhook>, Error> {
+        self.list("/api/v1/webhooks", &Filter::default()).await
     }
 
     /// All API tokens, without their secrets.

@@ -171,6 +171,10 @@ pub struct PoolDetails {
     /// When the latest error was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_checksum_error: Option<String>,
+    /// Seconds until the pool is full at its growth rate of the last 24 hours. Absent if that takes more than a
+    /// year, or if the leader has watched the pool for less than an hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_in_seconds: Option<u64>,
 }
 
 impl From<Pool> for PoolDetails {
@@ -180,6 +184,7 @@ impl From<Pool> for PoolDetails {
             checksum_errors: 0,
             checksum_repairs: 0,
             last_checksum_error: None,
+            full_in_seconds: None,
         }
     }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    ChecksumStatus, Checksums, ClassSpec, LastBackup, Locality, LocalityStatus, Volume, VolumeAdoption,
-    VolumeSpec,
+    ChecksumStatus, Checksums, ClassSpec, LastBackup, Limits, Locality, LocalityStatus, Volume,
+    VolumeAdoption, VolumeSpec,
 };
 
 /// The sector size of a volume that requests none.
@@ -157,6 +157,10 @@ pub struct VolumeDetails {
     /// Whether a restore in place has begun and not succeeded. The volume cannot be attached meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_incomplete: bool,
+    /// The limits in force: the lowest of `limits` and the ceilings of the tenant and the class. Absent if no
+    /// ceiling applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effective_limits: Option<Limits>,
 }
 
 impl VolumeDetails {
@@ -181,6 +185,7 @@ impl VolumeDetails {
             schedules: Vec::new(),
             standby: false,
             restore_incomplete: false,
+            effective_limits: None,
         }
     }
 
@@ -360,6 +365,9 @@ pub struct ClassDetails {
     /// The specification of the class.
     #[serde(flatten)]
     pub spec: ClassRequest,
+    /// The I/O ceiling for each of its volumes.
+    #[serde(default, skip_serializing_if = "Limits::is_unlimited")]
+    pub ceiling: Limits,
     /// Number of volumes created from the class.
     pub volumes: u64,
     /// Catalogue revision of its last change.

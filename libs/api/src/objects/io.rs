@@ -1,4 +1,4 @@
-//! Live I/O rates of volumes and nodes.
+//! Live I/O rates of volumes and nodes, and the history of the cluster.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -58,4 +58,37 @@ pub struct IoReport {
     pub volumes: Vec<NamedIo>,
     /// The nodes on which the volumes are attached, highest IOPS first.
     pub nodes: Vec<NamedIo>,
+}
+
+/// The last 24 hours of the cluster, with one sample every five minutes, oldest first. A new leader starts with
+/// an empty history.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterHistory {
+    /// The I/O of all volumes. Each sample is the mean since the previous one.
+    pub io: Vec<IoSample>,
+    /// The pools by name, summed over their nodes.
+    pub pools: Vec<PoolHistory>,
+}
+
+/// The usage of a pool over time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PoolHistory {
+    /// Pool name.
+    pub name: String,
+    /// The samples, oldest first.
+    pub usage: Vec<UsageSample>,
+}
+
+/// The usage of a pool at one time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UsageSample {
+    /// When the sample was taken.
+    pub time: String,
+    /// Used space in bytes.
+    pub used_bytes: u64,
+    /// Capacity in bytes.
+    pub capacity_bytes: u64,
 }

@@ -249,6 +249,13 @@ pub struct Limits {
     pub bytes_per_second: Option<u64>,
 }
 
+impl Limits {
+    /// Whether neither rate is limited.
+    pub fn is_unlimited(&self) -> bool {
+        self.iops.unwrap_or(0) == 0 && self.bytes_per_second.unwrap_or(0) == 0
+    }
+}
+
 /// Request to attach a volume to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,0 +1,67 @@
+//! Webhooks: HTTP requests that the leader sends when a health check appears or clears.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Secret, Severity};
+
+/// Request to create a webhook.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct WebhookSpec {
+    /// Webhook name.
+    pub name: String,
+    /// The `https://` or `http://` URL that receives the messages. Its path is never shown.
+    pub url: Secret,
+    /// The signing secret: `whsec_` and 24 to 64 bytes in Base64. It is never shown.
+    pub secret: Secret,
+    /// The lowest severity of a check that is reported. Default: `warning`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_severity: Option<Severity>,
+    /// PEM certificates that the receiver's certificate is verified against, instead of the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_certificates: Option<String>,
+}
+
+/// A webhook, without its secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Webhook {
+    /// Webhook name.
+    pub name: String,
+    /// The scheme, host and port of its URL.
+    pub origin: String,
+    /// The lowest severity of a check that is reported.
+    pub min_severity: Severity,
+    /// The current leader's latest attempt to deliver a message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_delivery: Option<WebhookDelivery>,
+    /// Catalogue revision of its last change.
+    pub revision: u64,
+}
+
+impl Webhook {
+    /// A webhook without a delivery.
+    pub fn new(name: String, origin: String, min_severity: Severity, revision: u64) -> Self {
+        Self {
+            name,
+            origin,
+            min_severity,
+            last_delivery: None,
+            revision,
+        }
+    }
+}
+
+/// The result of an attempt to deliver a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct WebhookDelivery {
+    /// When the attempt started.
+    pub time: String,
+    /// Whether the receiver responded with a 2xx status.
+    pub delivered: bool,
+    /// The receiver's status, or why there was no response.
+    pub result: String,
+}
