@@ -15,7 +15,7 @@ use stor_controller::server::{self, Running};
 use stor_controller::settings::{Addresses, InitialState, Settings, SetupOptions};
 use stor_decisions::policy::{Policy, Timeouts};
 use stor_input::{InvalidValue, address, duration};
-use stor_pki::JoinToken;
+use stor_pki::{ApiCertificate, CertificateFiles, JoinToken};
 use stor_raft::Timing;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -181,17 +181,54 @@ struct PolicyArgs {
 }
 
 /// API access options
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Debug, Args)]
+#[expect(clippy::struct_field_names, reason = "the fields name the flags")]
 struct ApiArgs {
     /// Accept plain HTTP from other machines in addition to TLS. Tokens are then sent unencrypted over the
     /// network
     #[arg(long, env = "STOR_API_PLAIN", value_parser = clap::builder::FalseyValueParser::new())]
     api_plain: bool,
+    /// PEM certificate chain that the API and the console present to browsers and other clients that do not
+    /// pin the cluster's CA. It is reloaded when it changes
+    #[arg(
+        long,
+        env = "STOR_API_CERT_FILE",
+        value_name = "FILE",
+        requires = "api_key_file"
+    )]
+    api_cert_file: Option<PathBuf>,
+    /// PEM private key of that certificate, RSA or ECDSA, without a passphrase
+    #[arg(
+        long,
+        env = "STOR_API_KEY_FILE",
+        value_name = "FILE",
+        requires = "api_cert_file"
+    )]
+    api_key_file: Option<PathBuf>,
+}
+
+impl ApiArgs {
+    fn certificate(&self) -> Option<CertificateFiles> {
+        Some(CertificateFiles {
+            chain: self.api_cert_file.clone()?,
+            key: self.api_key_file.clone()?,
+        })
+    }
 }
 
 impl Commands {
-    /// Validates the settings, except for checks that depend on the machine.
+    fn check_certificate(&self) -> anyhow::Result<()> {
+        if let Self::Init { serving, .. } | Self::Join { serving, .. } | Self::Run { serving, .. } = self
+            && let Some(files) = serving.certificate()
+        {
+            ApiCertificate::load(&files)?;
+        }
+        Ok(())
+    }
+
+    /// Validates the settings and the API certificate. It binds no port and does not open the directory.
     fn check(self) -> anyhow::Result<()> {
+        self.check_certificate()?;
         match self {
             Self::Init { identity, .. } | Self::Join { identity, .. } => {
                 drop(identity.into_setup()?.addresses()?);
@@ -367,6 +404,8 @@ fn timeouts() -> anyhow::Result<Timeouts> {
 async fn execute(command: Commands) -> anyhow::Result<()> {
     let timing = Timing::default().slowed(slowness()?);
     let timeouts = timeouts()?;
+    // Fail before `init` creates a cluster or `join` consumes its token.
+    command.check_certificate()?;
     match command {
         Commands::Repair { storage, seed } => Ok(restore::repair(&storage.dir, &seed).await?),
         Commands::Init {
@@ -403,6 +442,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             };
             settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
+            settings.api_certificate = serving.certificate();
             if run {
                 serve(server::start(&storage.dir, &settings, timing).await?).await?;
             }
@@ -429,6 +469,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             let mut settings = Settings::begin(&storage.dir, setup)?;
             settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
+            settings.api_certificate = serving.certificate();
             let running = match server::join(&storage.dir, settings, &seed, &token, timing).await {
                 Err(error) if error.is_unknown_to_cluster() => {
                     before.restore(&storage.dir)?;
@@ -452,6 +493,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             let mut settings = Settings::load(&storage.dir)?.with_addresses(&network.into())?;
             settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
+            settings.api_certificate = serving.certificate();
             serve(server::start(&storage.dir, &settings, timing).await?).await
         }
     }

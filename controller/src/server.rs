@@ -13,7 +13,7 @@ use stor_cluster::credentials::{self, ControllerCredentials, IdentityError};
 use stor_cluster::security::signing_key::{self, SigningKeyError};
 use stor_cluster::security::{ca_rotation, enrollment, signing_key_sync};
 use stor_cluster::{reconcile, session, upgrade};
-use stor_pki::JoinToken;
+use stor_pki::{ApiCertificate, ApiCertificateError, JoinToken};
 use stor_raft::{
     InitializeError, JoinError, Node, OpenError, Options, PeerHandler, ProposeError, ServeError, Timing,
 };
@@ -48,6 +48,9 @@ pub enum StartError {
     /// The signing key for attach tokens cannot be loaded.
     #[error(transparent)]
     SigningKey(#[from] SigningKeyError),
+    /// The administrator's certificate for the API cannot be used.
+    #[error(transparent)]
+    Certificate(#[from] ApiCertificateError),
     /// The peer port cannot be bound.
     #[error("{source}; if another process uses the port, choose a different one with --peer-listen")]
     Peer {
@@ -222,6 +225,8 @@ pub async fn join(
 /// Starts a controller. The API port is bound before any storage is opened, so that a second start with the
 /// same settings does not disturb the first. Not cancel-safe: await it to completion.
 pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Running, StartError> {
+    let certificate = settings.api_certificate.as_ref().map(ApiCertificate::load);
+    let certificate = certificate.transpose()?.map(Arc::new);
     let address = settings.api_listen;
     let api_runtime = ApiRuntime::start().map_err(StartError::Threads)?;
     let listening = {
@@ -283,11 +288,12 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let api_listener = ApiListener {
         app: stor_console::add_to(stor_linstor::add_to(app(Arc::clone(&proxy)), proxy)),
         trust: creds.trust.clone(),
+        certificate: certificate.clone(),
         allow_plaintext: settings.api_plain,
         stop: stop.clone(),
     };
     let api_server = api_runtime.handle().spawn(api_listener.serve(api, local));
-    let workers = vec![
+    let mut workers = vec![
         tokio::spawn(session::watch_desired_state(Arc::clone(&cluster))),
         tokio::spawn(reconcile::run(Arc::clone(&cluster))),
         tokio::spawn(signing_key_sync::run(Arc::clone(&cluster))),
@@ -296,6 +302,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
         tokio::spawn(stor_cluster::io_sampler::run(Arc::clone(&cluster))),
         tokio::spawn(upgrade::run(Arc::clone(&cluster))),
     ];
+    workers.extend(certificate.map(|certificate| tokio::spawn(certificate.watch())));
     tracing::info!(name = %settings.name, api = %api_address, peers = %settings.peer_listen, "controller started");
     Ok(Running {
         cluster,

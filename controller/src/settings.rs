@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use stor_cluster::credentials::Subject;
 use stor_decisions::policy::Policy;
 use stor_input::InvalidValue;
+use stor_pki::CertificateFiles;
 use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
@@ -57,6 +58,9 @@ pub struct Settings {
     /// Whether the API accepts plain HTTP from other machines. Given at each start, not stored.
     #[serde(skip)]
     pub api_plain: bool,
+    /// The administrator's certificate for the API. Given at each start, not stored.
+    #[serde(skip)]
+    pub api_certificate: Option<CertificateFiles>,
     /// The automatic maintenance policy. Given at each start, not stored.
     #[serde(skip)]
     pub policy: Policy,
@@ -315,6 +319,7 @@ impl Settings {
             api_address,
             seeds: Vec::new(),
             api_plain: false,
+            api_certificate: None,
             policy: Policy::default(),
         };
         settings.store(dir)?;

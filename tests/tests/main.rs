@@ -4,6 +4,7 @@
 
 mod backups;
 mod catalogue;
+mod certificate;
 mod checksums;
 mod clients;
 mod console;

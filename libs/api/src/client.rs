@@ -81,7 +81,8 @@ pub struct Options {
     pub urls: Vec<String>,
     /// File with an API token. The token also contains the CA fingerprint used to verify the controllers.
     pub token_file: Option<PathBuf>,
-    /// File with CA certificates, for controllers behind a third-party host name or proxy.
+    /// File with CA certificates, for a proxy or a controller's own certificate. With neither this file nor a
+    /// token, the client trusts the system's roots.
     pub ca_file: Option<PathBuf>,
     /// Timeout for each call, including retries.
     pub timeout: Duration,

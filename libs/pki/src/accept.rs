@@ -11,13 +11,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_stream::Stream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
+use crate::api_certificate::ApiCertificate;
 use crate::peer_identity::Caller;
 use crate::preauth_limit::{Permit, PreauthLimit};
 use crate::tls::Trust;
@@ -123,8 +124,15 @@ async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<TlsConnec
 impl Trust {
     /// Performs the TLS handshake with a REST API client, which presents no certificate. The caller must
     /// apply a timeout.
-    pub async fn accept_client(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        TlsAcceptor::from(self.api()).accept(stream).await
+    pub async fn accept_client(
+        &self,
+        stream: TcpStream,
+        certificate: Option<&ApiCertificate>,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let local = stream.local_addr()?.ip();
+        let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+        let config = certificate.and_then(|certificate| certificate.config_for(&start.client_hello(), local));
+        start.into_stream(config.unwrap_or_else(|| self.api())).await
     }
 }
 

@@ -182,6 +182,9 @@ pub(crate) fn is_reserved_name(host: &str) -> bool {
     host.rsplit('.').next() == Some("stor")
 }
 
+/// The common name of every cluster's CA. It ends the subject.
+pub(crate) const CA_COMMON_NAME: &str = "cluster authority";
+
 /// Parameters of the CA certificate. They also provide the issuer name in issued certificates. All CAs have
 /// the same name, so a cross-signed certificate counts as self-issued and does not exceed the path length
 /// constraint.
@@ -189,9 +192,7 @@ fn ca_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::OrganizationName, "Stor");
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "cluster authority");
+    params.distinguished_name.push(DnType::CommonName, CA_COMMON_NAME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

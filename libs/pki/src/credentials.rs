@@ -283,7 +283,7 @@ impl Credentials {
 }
 
 /// Returns the expiry time of a certificate, or the Unix epoch if it cannot be parsed.
-fn expiry_time(certificate: &CertificateDer<'_>) -> SystemTime {
+pub(crate) fn expiry_time(certificate: &CertificateDer<'_>) -> SystemTime {
     // webpki exposes the expiry time only in its `CertExpired` error, so verify at a time far in the future.
     let far_future = UnixTime::since_unix_epoch(Duration::MAX);
     let checked = EndEntityCert::try_from(certificate).and_then(|certificate| {

@@ -17,6 +17,7 @@
 //! Non-goals: authorization and token storage. The catalogue handles both.
 
 mod accept;
+mod api_certificate;
 mod ca;
 mod connect;
 mod credentials;
@@ -35,6 +36,7 @@ mod trust_bundle;
 mod verifier;
 
 pub use accept::{Incoming, TlsConnection};
+pub use api_certificate::{ApiCertificate, ApiCertificateError, CertificateFiles};
 pub use ca::{CaError, CertificateAuthority, certificate_pem};
 pub use connect::Connector;
 pub use credentials::{Credentials, CredentialsError, PrivateKey, TrustError, certificate_from_pem};

@@ -6,13 +6,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     version,
 };
 
+use crate::ca::CA_COMMON_NAME;
 use crate::credentials::{Credentials, TrustError};
 use crate::data_tls::DataSettings;
 use crate::identity::Role;
@@ -127,11 +128,7 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     // Disable session resumption, so that every connection verifies the certificate.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    let mut api = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&version::TLS13])?
-        .with_no_client_auth()
-        .with_single_cert(chain.clone(), credentials.key.clone_key())?;
-    api.alpn_protocols = vec![HTTP1.to_vec()];
+    let api = api_server(chain.clone(), credentials.key.clone_key())?;
     let servers = WebPkiServerVerifier::builder_with_provider(roots, provider()).build()?;
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
@@ -143,10 +140,23 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     Ok(Settings {
         credentials,
         server: Arc::new(server),
-        api: Arc::new(api),
+        api,
         client: Arc::new(client),
         data,
     })
+}
+
+/// TLS configuration for the REST API's server.
+pub(crate) fn api_server(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let mut api = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&version::TLS13])?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)?;
+    api.alpn_protocols = vec![HTTP1.to_vec()];
+    Ok(Arc::new(api))
 }
 
 /// How a client without a cluster certificate verifies the server.
@@ -173,14 +183,23 @@ pub fn api_client(
     for certificate in ca_certificates {
         roots.add(certificate.clone().into_owned())?;
     }
+    let expects_cluster_ca = roots.is_empty()
+        || roots
+            .roots
+            .iter()
+            .any(|root| root.subject.ends_with(CA_COMMON_NAME.as_bytes()));
     let server_trust = match pin {
         _ if !roots.is_empty() => ServerTrust::Roots(Arc::new(roots)),
         Some(pin) => ServerTrust::Pinned(pin),
         None => ServerTrust::RejectAll,
     };
     let mut client = unauthenticated_client(server_trust)?;
-    // The HTTP client chooses its own protocol.
-    client.alpn_protocols.clear();
+    // A controller that has two certificates selects one by this; see `api_certificate.rs`.
+    client.alpn_protocols = if expects_cluster_ca {
+        Vec::new()
+    } else {
+        vec![HTTP1.to_vec()]
+    };
     Ok(client)
 }
 

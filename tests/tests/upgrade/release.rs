@@ -13,6 +13,7 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use super::{Load, device_name, storctl, wait_outdated};
+use crate::certificate;
 
 /// Environment variable that names the directory with the programs, in a subdirectory for each version.
 const RELEASES_VAR: &str = "STOR_TESTS_RELEASES";
@@ -69,6 +70,17 @@ fn cluster_of_0_2_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()>
         version: "0.2.0",
         feature_version: feature_version::ANNOTATIONS,
         satellite_features: 0x3_ff01,
+    })
+}
+
+#[test]
+fn released_clients_work_beside_an_api_certificate() -> anyhow::Result<()> {
+    let releases = [programs("0.1.0")?, programs("0.2.0")?];
+    cluster::with(|cluster| {
+        certificate::install(cluster)?;
+        releases
+            .iter()
+            .try_for_each(|programs| certificate::check_pinning_client(cluster, programs))
     })
 }
 

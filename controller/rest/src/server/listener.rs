@@ -18,7 +18,7 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use socket2::{SockRef, TcpKeepalive};
 use stor_api::LOCAL_SOCKET;
-use stor_pki::Trust;
+use stor_pki::{ApiCertificate, Trust};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -71,6 +71,8 @@ pub struct ApiListener {
     pub app: Router,
     /// The TLS credentials that are presented to clients.
     pub trust: Trust,
+    /// The administrator's certificate, for clients that do not pin the cluster's CA.
+    pub certificate: Option<Arc<ApiCertificate>>,
     /// Whether to accept plain HTTP from other machines.
     pub allow_plaintext: bool,
     /// Stops the server when cancelled.
@@ -102,7 +104,8 @@ impl ApiListener {
             return Ok(());
         }
         if first == [TLS_HANDSHAKE_BYTE] {
-            let stream = timeout(HANDSHAKE_TIMEOUT, self.trust.accept_client(stream)).await??;
+            let handshake = self.trust.accept_client(stream, self.certificate.as_deref());
+            let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
             self.serve_http(SlowClientGuard::new(stream), peer, true).await;
         } else {
             let allowed = self.allow_plaintext || is_same_host(address, stream.local_addr()?.ip());
@@ -305,6 +308,7 @@ mod tests {
         let server = ApiListener {
             app: Router::new().route("/", get(async || "here")),
             trust: Trust::new(credentials).unwrap(),
+            certificate: None,
             allow_plaintext: false,
             stop: CancellationToken::new(),
         };

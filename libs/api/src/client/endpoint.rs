@@ -43,6 +43,7 @@ impl Endpoint {
 pub(super) struct EndpointConfig {
     headers: HeaderMap,
     has_token: bool,
+    has_ca_file: bool,
     tls: rustls::ClientConfig,
 }
 
@@ -69,22 +70,34 @@ impl EndpointConfig {
         Ok(Self {
             headers,
             has_token: pin.is_some(),
+            has_ca_file: options.ca_file.is_some(),
             tls,
         })
     }
 
-    /// Returns the normalized URL and the endpoint for one controller. Does not connect.
-    pub(super) fn endpoint(&self, raw_url: &str) -> Result<(String, Endpoint), SetupError> {
+    fn builder(&self) -> reqwest::ClientBuilder {
         // Ignore proxy settings from the environment: controller addresses resolve only in the cluster's
         // network.
-        let mut builder = reqwest::Client::builder()
+        reqwest::Client::builder()
             .default_headers(self.headers.clone())
-            .tls_backend_preconfigured(self.tls.clone())
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
-            .no_proxy();
+            .no_proxy()
+    }
+
+    /// A client that trusts the system's roots. `None` if the system has none.
+    fn with_system_roots(&self) -> Option<reqwest::Client> {
+        // reqwest panics without a default provider. An error means that one is installed already.
+        drop(self.tls.crypto_provider().as_ref().clone().install_default());
+        self.builder().http1_only().build().ok()
+    }
+
+    /// Returns the normalized URL and the endpoint for one controller. Does not connect.
+    pub(super) fn endpoint(&self, raw_url: &str) -> Result<(String, Endpoint), SetupError> {
+        let mut builder = self.builder().tls_backend_preconfigured(self.tls.clone());
+        let mut system_client = None;
         let url = raw_url.trim().trim_end_matches('/').to_owned();
         let mut socket_dir = None;
         let base = if let Some(path) = url.strip_prefix("unix:") {
@@ -98,9 +111,15 @@ impl EndpointConfig {
             if self.has_token && parsed.scheme() == "http" && !is_loopback(&parsed) {
                 return Err(SetupError::Plain { url });
             }
+            if parsed.scheme() == "https" && !self.has_token && !self.has_ca_file {
+                system_client = self.with_system_roots();
+            }
             url.clone()
         };
-        let http = builder.build().map_err(|source| SetupError::Http { source })?;
+        let http = match system_client {
+            Some(client) => client,
+            None => builder.build().map_err(|source| SetupError::Http { source })?,
+        };
         let endpoint = Endpoint {
             base,
             http,
