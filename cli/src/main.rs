@@ -68,7 +68,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Init(args) => return Box::pin(setup::init(&global, out, &args)).await,
         Noun::Join(args) => return Box::pin(setup::join(&global, out, &args)).await,
         Noun::Login(args) => return commands::login::login(&global, &out, args).await,
-        Noun::Logout => return commands::login::logout(&global, &out),
+        Noun::Logout => return commands::login::logout(&global, &out).await,
         Noun::Context { verb } => return commands::login::run(&global, &out, verb),
         Noun::SupportBundle(args) => {
             return Box::pin(commands::support_bundle::run(&global, &out, args)).await;
@@ -121,6 +121,8 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Controller { verb } => Box::pin(commands::controller::run(context, verb)).await,
         ClusterNoun::Tenant { verb } => commands::tenant::run(context, verb).await,
         ClusterNoun::Token { verb } => commands::token::run(context, verb).await,
+        ClusterNoun::Oidc { verb } => commands::login::oidc::run(context, verb).await,
+        ClusterNoun::Session { verb } => commands::login::session::run(context, verb).await,
         ClusterNoun::Audit { verb } => commands::token::audit(context, verb).await,
         ClusterNoun::Event { verb } => Box::pin(commands::event::run(context, verb)).await,
     }

@@ -54,9 +54,9 @@ pub(crate) enum Noun {
     Init(setup::MachineArgs),
     /// Add this machine to a cluster: configure and start its daemons; can be repeated
     Join(setup::JoinArgs),
-    /// Verify a token and save it with the cluster's address as the current context
+    /// Log in with a token or your account, and save the connection as the current context
     Login(login::LoginArgs),
-    /// Delete the current context and its saved token
+    /// Delete the current context and its saved token, and end its session
     Logout,
     /// Manage saved connections to clusters
     Context {
@@ -173,6 +173,16 @@ pub(crate) enum ClusterNoun {
     Token {
         #[command(subcommand)]
         verb: token::TokenVerb,
+    },
+    /// Manage the OpenID provider through which users log in
+    Oidc {
+        #[command(subcommand)]
+        verb: login::oidc::OidcVerb,
+    },
+    /// Manage the logins of users and of the web console
+    Session {
+        #[command(subcommand)]
+        verb: login::session::SessionVerb,
     },
     /// Show the audit log
     Audit {

@@ -1,5 +1,9 @@
 //! `storctl login`, `logout`, `context` and `console`: saved connections, and logins to the web console.
 
+mod browser;
+pub(crate) mod oidc;
+pub(crate) mod session;
+
 use std::io::{IsTerminal as _, Write as _};
 
 use clap::{Args, Subcommand};
@@ -26,6 +30,12 @@ pub(crate) struct LoginArgs {
     /// Name of the context; an existing one is replaced [default: the host of the first address]
     #[arg(long, value_parser = context_name)]
     name: Option<String>,
+    /// Log in with your account at the cluster's OpenID provider, in a browser
+    #[arg(long)]
+    oidc: bool,
+    /// Port on 127.0.0.1 to which the browser returns; 0 takes a free one
+    #[arg(long, value_name = "PORT", default_value_t = 8250, requires = "oidc")]
+    callback_port: u16,
 }
 
 /// Subcommands of `storctl context`.
@@ -73,6 +83,14 @@ pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Res
     };
     let name = args.name.unwrap_or_else(|| default_name(url));
     let needs_token = !url.starts_with("unix:");
+    if args.oidc {
+        if global.dry_run {
+            return out.step(format!("log in with a browser, and save context {name}"));
+        }
+        (connection.token, connection.cluster.token_file) = (None, None);
+        let client = connection.client(global.timeout.min(CALL_TIMEOUT))?;
+        connection.token = Some(Box::pin(browser::log_in(&client, args.callback_port)).await?);
+    }
     connection.load_token_file()?;
     if connection.token.is_none() && needs_token {
         connection.token = Some(prompt_for_token()?);
@@ -87,6 +105,7 @@ pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Res
     if global.dry_run {
         return out.step(format!("save context {name}"));
     }
+    cluster.is_session = args.oidc;
     let token = connection.token.map(|token| token.reveal());
     Contexts::load()?.insert(&name, cluster, token.as_deref())?;
     out.done(
@@ -125,11 +144,25 @@ fn prompt_for_token() -> Result<AccessToken, Failure> {
     })
 }
 
-/// Deletes the context that `--context` names, or the current one.
-pub(crate) fn logout(global: &Global, out: &Output) -> Result<(), Failure> {
+/// Deletes the context that `--context` names, or the current one, and ends its session.
+pub(crate) async fn logout(global: &Global, out: &Output) -> Result<(), Failure> {
     let name = global.connection.context.clone().or(Contexts::load()?.current);
     let name =
         name.ok_or_else(|| Failure::new(Exit::NotFound, "not logged in: there is no current context"))?;
+    let cluster = Contexts::load()?.get(&name)?.clone();
+    if cluster.is_session && !global.dry_run {
+        let ending = async {
+            Ok::<_, Failure>(
+                Connection { cluster, token: None }
+                    .client(global.timeout.min(CALL_TIMEOUT))?
+                    .send(stor_api::calls::log_out())
+                    .await?,
+            )
+        };
+        if ending.await.is_err() {
+            out.remark("the session was not revoked: it has ended already, or the cluster cannot be reached");
+        }
+    }
     run(global, out, ContextVerb::Delete { name })
 }
 

@@ -41,6 +41,7 @@ impl Connection {
                 .collect(),
             token_file: path(&args.token_file),
             ca_file: path(&args.ca_file),
+            is_session: false,
         };
         let variable = std::env::var(TOKEN_VARIABLE)
             .ok()

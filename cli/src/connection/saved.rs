@@ -19,6 +19,9 @@ pub(crate) struct Cluster {
     pub(crate) url: Vec<String>,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) ca_file: Option<PathBuf>,
+    /// The token is the secret of a session, which a logout ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_session: bool,
 }
 
 /// The content of `contexts.toml`.

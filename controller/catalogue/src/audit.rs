@@ -184,6 +184,10 @@ impl Subject {
                 let names: Vec<_> = args.volumes.iter().map(|one| &*one.name).collect();
                 named(args.switch.word(), format!(" {}", names.join(" ")))
             }
+            Action::LogIn(new) => named(&new.id, format!(" as {}", new.role.word())),
+            Action::SetOidc { settings } => {
+                named(settings.as_ref().map_or("none", |new| &new.issuer), String::new())
+            }
             Action::ChangeTarget(args) => named(&args.spec.name, String::new()),
             Action::MoveTarget(args) => named(&args.name, format!(" to {}", args.to)),
             Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),

@@ -88,6 +88,9 @@ pub const TARGETS: u32 = 15;
 /// remote can have a proxy. The last backup of each volume is recorded, and routine work records no events.
 pub const SCHEDULE_CONTROLS: u32 = 16;
 
+/// Sessions are stored, and users can log in through an OpenID provider.
+pub const LOGINS: u32 = 17;
+
 /// A backup can be restored into an existing volume, and a volume can be mirrored.
 pub const MIRRORS: u32 = 16;
 
@@ -100,6 +103,7 @@ impl Action {
     pub fn required_version(&self) -> u32 {
         match self {
             Self::AddApiToken(new) => when(!new.networks.is_empty(), SOURCE_NETWORKS),
+            Self::LogIn(_) | Self::EndSession { .. } | Self::SetOidc { .. } => LOGINS,
             Self::ChangeNode(ChangeNode { address, .. }) => when(address.is_some(), FAULT_RECOVERY),
             Self::NodeReported(NodeReported { info, .. }) => when(info.rejoins, NODE_EXPIRY),
             Self::CreateClass(spec) => of_class(spec),

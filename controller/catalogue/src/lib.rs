@@ -19,6 +19,7 @@ pub mod engine_rollout;
 pub mod feature_version;
 pub mod last_backup;
 pub mod load;
+pub mod login;
 pub mod mirror;
 mod mutations;
 pub mod outcome;

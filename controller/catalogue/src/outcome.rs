@@ -57,6 +57,8 @@ pub enum Kind {
     JoinToken,
     /// An API token.
     Token,
+    /// A login.
+    Session,
     /// A client cluster or team.
     Tenant,
     /// A snapshot schedule.
@@ -93,6 +95,7 @@ impl Kind {
             Self::Controller => "controller",
             Self::JoinToken => "join token",
             Self::Token => "token",
+            Self::Session => "session",
             Self::Tenant => "tenant",
             Self::Schedule => "schedule",
             Self::Remote => "remote",

@@ -11,6 +11,7 @@ macro_rules! statements {
     };
 }
 
+pub(crate) mod logins;
 pub(crate) mod mirrors;
 pub(crate) mod schedules;
 

@@ -9,7 +9,7 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 13] = [
+const NAVIGATION: [(&str, &str, &str); 14] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
@@ -20,6 +20,7 @@ const NAVIGATION: [(&str, &str, &str); 13] = [
     ("Mirrors", "/ui/mirrors", "mirrors_list"),
     ("Tenants", "/ui/tenants", "tenants_list"),
     ("Tokens", "/ui/tokens", "tokens_list"),
+    ("Sessions", "/ui/sessions", "sessions_list"),
     ("Controllers", "/ui/controllers", "controllers_list"),
     ("Events", "/ui/events", "controllers_events"),
     ("Audit log", "/ui/audit", "audit_list"),

@@ -1,10 +1,10 @@
 //! The web console at `/ui`: server-rendered pages and one small script.
 //!
 //! The console is a client of the REST API inside the controller's process. It sends every request with the
-//! user's own token, so authentication, roles, tenants, limits and the audit log are those of the API.
+//! user's own session, so authentication, roles, tenants, limits and the audit log are those of the API.
 //!
 //! Guarantees: templates escape all text, pages load nothing from other hosts, and a change needs a `POST` from
-//! the console's own origin with the session's CSRF token. Non-goals: user accounts; a session is an API token.
+//! the console's own origin with the session's CSRF token.
 
 mod actions;
 mod api;
@@ -45,6 +45,9 @@ pub fn add_to(api: Router) -> Router {
         .route("/ui", get(pages::overview::page))
         .route("/ui/assets/{name}", get(assets::serve))
         .route("/ui/login", get(login::form).post(login::submit))
+        .route("/ui/login/start", get(login::start))
+        .route("/ui/login/callback", get(login::callback))
+        .route("/ui/sessions", get(pages::settings::sessions))
         .route("/ui/logout", post(login::logout))
         .route("/ui/link", post(login::create_link))
         .route("/ui/nodes", get(pages::nodes::list))

@@ -1,11 +1,11 @@
-//! The session: an API token in a cookie that scripts cannot read.
+//! The session: a secret in a cookie that scripts cannot read, and that only the console accepts.
 //!
-//! The controller stores nothing, so a session survives a restart, and ends when its token expires or is revoked.
+//! The catalogue stores the session, so it survives a restart, and ends when it expires or is revoked.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, Method, header};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::http::{HeaderMap, Method, header};
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use maud::Markup;
 use stor_api::objects::Identity;
 use stor_rest::ConnectionSecurity;
@@ -15,43 +15,53 @@ use crate::layout::{self, Frame};
 use crate::params::Params;
 use crate::state::Console;
 
-/// The name of the cookie. It includes the port, because a browser shares cookies between the ports of a host,
-/// and two tunnels or quickstarts would replace each other's sessions.
-fn cookie_name(headers: &HeaderMap) -> String {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let port = host.and_then(|host| host.rsplit(':').next()?.parse::<u16>().ok());
-    format!("stor_session_{}", port.unwrap_or(443))
+/// A cookie of the console, with its name and its attributes.
+#[derive(Clone, Copy)]
+pub(crate) struct Cookie(&'static str, &'static str);
+
+impl Cookie {
+    pub(crate) const SESSION: Self = Self("stor_session", "Path=/ui; HttpOnly; SameSite=Strict");
+    /// A login in progress. The browser must send it when it returns from the provider's site.
+    pub(crate) const LOGIN: Self = Self("stor_login", "Path=/ui/login; HttpOnly; SameSite=Lax");
+
+    /// The name includes the port, because a browser shares cookies between the ports of a host, and two tunnels or
+    /// quickstarts would replace each other's sessions.
+    fn name(self, headers: &HeaderMap) -> String {
+        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        let port = host.and_then(|host| host.rsplit(':').next()?.parse::<u16>().ok());
+        format!("{}_{}", self.0, port.unwrap_or(443))
+    }
+
+    /// The header that sets the cookie, or with `None` removes it.
+    pub(crate) fn set(
+        self,
+        value: Option<&str>,
+        parts: &Parts,
+    ) -> AppendHeaders<[(header::HeaderName, String); 1]> {
+        let secure = if is_encrypted(parts) { "; Secure" } else { "" };
+        let (name, value) = (self.name(&parts.headers), value.unwrap_or("; Max-Age=0"));
+        AppendHeaders([(header::SET_COOKIE, format!("{name}={value}; {}{secure}", self.1))])
+    }
+
+    pub(crate) fn get(self, headers: &HeaderMap) -> Option<&str> {
+        let lines = headers
+            .get_all(header::COOKIE)
+            .iter()
+            .filter_map(|line| line.to_str().ok());
+        let mut cookies = lines
+            .flat_map(|line| line.split(';'))
+            .filter_map(|cookie| cookie.trim().split_once('='));
+        cookies
+            .find(|(name, _)| *name == self.name(headers))
+            .map(|(_, value)| value)
+    }
 }
 
-/// The `Set-Cookie` header that starts a session, or with `None` ends it.
-pub(crate) fn set_cookie(
-    token: Option<&str>,
-    headers: &HeaderMap,
-    extensions: &Extensions,
-) -> [(header::HeaderName, String); 1] {
-    let is_encrypted = extensions
+pub(crate) fn is_encrypted(parts: &Parts) -> bool {
+    parts
+        .extensions
         .get::<ConnectionSecurity>()
-        .is_some_and(|security| security.is_encrypted);
-    let secure = if is_encrypted { "; Secure" } else { "" };
-    let name = cookie_name(headers);
-    let value = token.unwrap_or("; Max-Age=0");
-    [(
-        header::SET_COOKIE,
-        format!("{name}={value}; Path=/ui; HttpOnly; SameSite=Strict{secure}"),
-    )]
-}
-
-pub(crate) fn token_in(headers: &HeaderMap) -> Option<&str> {
-    let lines = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .filter_map(|line| line.to_str().ok());
-    let mut cookies = lines
-        .flat_map(|line| line.split(';'))
-        .filter_map(|cookie| cookie.trim().split_once('='));
-    cookies
-        .find(|(name, _)| *name == cookie_name(headers))
-        .map(|(_, token)| token)
+        .is_some_and(|security| security.is_encrypted)
 }
 
 /// The value that every form of a session must carry. Another site cannot compute it without the token.
@@ -108,8 +118,11 @@ impl FromRequestParts<Console> for Session {
             let next = api::encode(here.map_or("/ui", |here| here.as_str()));
             Redirect::to(&format!("/ui/login?next={next}")).into_response()
         };
-        let token = token_in(&parts.headers).ok_or_else(to_login)?.to_owned();
-        let api = Api::new(console.api.clone(), Some(token), &parts.extensions);
+        let token = Cookie::SESSION
+            .get(&parts.headers)
+            .ok_or_else(to_login)?
+            .to_owned();
+        let api = Api::of_console(console.api.clone(), token, &parts.extensions);
         match api::identity(&api).await {
             Ok(identity) => Ok(Self {
                 api,
@@ -118,7 +131,7 @@ impl FromRequestParts<Console> for Session {
                 path: parts.uri.path().to_owned(),
             }),
             Err(problem) if problem.status == 401 => {
-                Err((set_cookie(None, &parts.headers, &parts.extensions), to_login()).into_response())
+                Err((Cookie::SESSION.set(None, parts), to_login()).into_response())
             }
             Err(problem) => Err(layout::live_page(None, "Cluster unavailable", Err(problem))),
         }

@@ -48,6 +48,10 @@ impl Fixture {
         };
         let api = Router::new()
             .route("/api/v1/own-token", get(identity))
+            .route(
+                "/api/v1/own-session",
+                post(async || Json(json!({"secret": "session"}))),
+            )
             .route("/api/v1/volumes/db1", delete(remove));
         Self {
             app: add_to(api).layer(Extension(security)),
@@ -92,10 +96,7 @@ async fn login_sets_a_protected_cookie_and_stays_on_the_console() {
             )
             .await;
         assert_eq!(reply.headers[header::LOCATION], location);
-        let cookie = format!(
-            "stor_session_3370={}; Path=/ui; HttpOnly; SameSite=Strict; Secure",
-            fixture.token
-        );
+        let cookie = "stor_session_3370=session; Path=/ui; HttpOnly; SameSite=Strict; Secure";
         assert_eq!(reply.headers[header::SET_COOKIE], cookie);
     }
     let rejected = fixture.send("/ui/login", &[], Some("token=wrong")).await;

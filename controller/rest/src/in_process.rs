@@ -15,7 +15,7 @@ use stor_raft::{Header, HttpResponse};
 use tokio::sync::SemaphorePermit;
 use tower::ServiceExt as _;
 
-use crate::auth::authenticate::Peer;
+use crate::auth::authenticate::{FromConsole, Peer};
 use crate::problem::Failure;
 use crate::server::leader_proxy::LeaderProxy;
 
@@ -55,6 +55,7 @@ pub struct Api {
     token: Option<String>,
     /// The address of the real client, for the limits and the audit log.
     peer: Option<Peer>,
+    is_console: bool,
 }
 
 impl std::fmt::Debug for Api {
@@ -70,7 +71,20 @@ impl Api {
     /// token, the sender must use the local socket, or be in a network that is mapped to a token.
     pub fn new(router: Router, token: Option<String>, extensions: &Extensions) -> Self {
         let peer = extensions.get().copied();
-        Self { router, token, peer }
+        Self {
+            router,
+            token,
+            peer,
+            is_console: false,
+        }
+    }
+
+    /// Like [`Self::new`], for the web console. `secret` may be that of one of its sessions.
+    pub fn of_console(router: Router, secret: String, extensions: &Extensions) -> Self {
+        Self {
+            is_console: true,
+            ..Self::new(router, Some(secret), extensions)
+        }
     }
 
     /// The client's token. Empty if it has none.
@@ -102,6 +116,9 @@ impl Api {
             Some(token) => request.header(header::AUTHORIZATION, format!("Bearer {token}")),
             None => request.extension(AllowSourceNetwork),
         };
+        if self.is_console {
+            request = request.extension(FromConsole);
+        }
         if let Some(peer) = self.peer {
             request = request.extension(peer);
         }

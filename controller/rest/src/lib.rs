@@ -66,6 +66,10 @@ fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
             handlers::backup::PEER_PATH,
             post(handlers::backup::record_download).with_state(Arc::clone(&cluster)),
         )
+        .route(
+            handlers::login::PEER_PATH,
+            post(handlers::login::record).with_state(Arc::clone(&cluster)),
+        )
         .route(denials::PEER_PATH, post(denials::receive).with_state(cluster))
         .fallback(async |uri: Uri| no_such_path(&uri))
         .method_not_allowed_fallback(method_not_allowed)

@@ -146,6 +146,7 @@ impl Failure {
             | Kind::Volume
             | Kind::Snapshot
             | Kind::Schedule
+            | Kind::Session
             | Kind::Controller
             | Kind::Remote
             | Kind::Target
@@ -380,7 +381,7 @@ impl From<Rejected> for Failure {
                 | Kind::Class
                 | Kind::Volume
                 | Kind::Snapshot
-                | Kind::Schedule
+                | Kind::Schedule | Kind::Session
                 | Kind::Cluster
                 | Kind::Controller
                 | Kind::JoinToken => {
@@ -418,7 +419,7 @@ impl From<Rejected> for Failure {
                     | Kind::BackupJob
                     | Kind::Transfer
                     | Kind::Attachment
-                    | Kind::Schedule
+                    | Kind::Schedule | Kind::Session
                     | Kind::Cluster
                     | Kind::Controller
                     | Kind::JoinToken

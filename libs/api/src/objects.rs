@@ -14,6 +14,7 @@ mod format;
 mod freeze;
 mod io;
 mod locality;
+mod login;
 mod mirror;
 mod node;
 mod node_check;
@@ -43,6 +44,7 @@ pub use format::{
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
+pub use login::{GroupMapping, Login, LoginMethods, LoginRequest, OidcSettings, Session};
 pub use mirror::{Mirror, MirrorSpec, MirrorState, MirrorSwitch, MirrorsSwitched};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,

@@ -19,6 +19,7 @@ mod engine_rollout;
 mod enrollment;
 mod inherited_mismatch;
 mod last_backup;
+mod login;
 mod mirror;
 mod mirror_step;
 mod mirror_switch;
@@ -212,6 +213,9 @@ impl Apply<'_> {
             Action::DropPreviousCa { current } => Box::pin(self.drop_previous_ca(current)),
             Action::RecoverRevokedKeys { keys } => Box::pin(self.recover_revoked_keys(keys)),
             Action::RenewApiToken(args) => Box::pin(self.renew_api_token(&args.id, &args.ca_fingerprint)),
+            Action::LogIn(new) => Box::pin(self.log_in(new)),
+            Action::EndSession { name } => Box::pin(self.end_session(name)),
+            Action::SetOidc { settings } => Box::pin(self.set_oidc(settings.as_deref())),
             Action::AddApiToken(new) => Box::pin(self.add_api_token(new)),
             Action::DeleteApiToken(args) => Box::pin(self.delete_api_token(&args.name, args.expect)),
             Action::SetAnnotation(write) => Box::pin(self.set_annotation(write)),

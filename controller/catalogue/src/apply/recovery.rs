@@ -62,6 +62,8 @@ impl Apply<'_> {
             sql::MARK_VOLUMES_INITIALIZED,
             sql::MARK_SNAPSHOTS_INITIALIZED,
             sql::FORGET_CHECKSUMS_OFF,
+            // Any session may have been revoked since the backup.
+            sql::logins::DELETE_SESSIONS,
         ] {
             sqlx::query(statement).execute(&mut *self.conn).await?;
         }

@@ -97,6 +97,7 @@ impl Apply<'_> {
         ] {
             sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
         }
+        self.unmap_tenant(name).await?;
         self.revoke_remotes(name).await?;
         self.event(
             Severity::Info,

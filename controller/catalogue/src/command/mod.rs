@@ -183,6 +183,18 @@ pub enum Action {
     RenewApiToken(RenewApiToken),
     /// Revokes an API token.
     DeleteApiToken(DeleteApiToken),
+    /// Starts a session.
+    LogIn(Box<crate::login::Session>),
+    /// Ends a session, and those that it has opened.
+    EndSession {
+        /// Session ID, or `user:NAME` for all sessions of a user.
+        name: String,
+    },
+    /// Replaces or removes the OpenID provider.
+    SetOidc {
+        /// Its settings.
+        settings: Option<Box<stor_api::objects::OidcSettings>>,
+    },
     /// Creates a tenant.
     CreateTenant(StoredTenantSpec),
     /// Changes a tenant's quotas and allowed pools.

@@ -363,6 +363,17 @@ pub(super) const ACTIONS: &[Action] = &[
         ..DEFAULTS
     },
     Action {
+        id: "session-delete",
+        label: "Revoke",
+        title: "Revoke the session {session}",
+        description: "Its user loses access immediately, but can log in again.",
+        operation: "sessions_delete",
+        request: "DELETE /sessions/{session}",
+        command: "session delete {session}",
+        page: "/ui/sessions",
+        ..DEFAULTS
+    },
+    Action {
         id: "controller-lead",
         label: "Make leader",
         title: "Make {controller} the leader",

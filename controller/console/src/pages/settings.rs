@@ -130,6 +130,28 @@ pub(crate) async fn tokens(session: Session) -> Response {
     list.page(&session, row).await
 }
 
+pub(crate) async fn sessions(session: Session) -> Response {
+    let list = List {
+        title: "Sessions",
+        path: "/sessions",
+        create: "",
+        columns: ["User", "Role", "Tenant", "Kind", "Started", "Expires", ">"],
+        empty: "No sessions.",
+    };
+    let row = |one: &stor_api::objects::Session| {
+        [
+            text(&one.user),
+            text(&one.role),
+            optional(one.tenant.as_ref()),
+            text(&one.kind),
+            widgets::time(&one.created),
+            widgets::time(&one.expires_at),
+            button(&session, "session-delete", &[("session", &one.id)]),
+        ]
+    };
+    list.page(&session, row).await
+}
+
 pub(crate) async fn controllers(session: Session) -> Response {
     let list = List {
         title: "Controllers",

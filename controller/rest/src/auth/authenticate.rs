@@ -35,7 +35,7 @@ pub(super) enum Principal {
     Local(String),
     /// The named controller, sending a request on its own behalf.
     Controller(String),
-    /// The id of an API token whose secret was verified.
+    /// The id of an API token or a session whose secret was verified.
     Token(String),
     /// The address of a client that sent no token. The leader maps it to a token, because the cache of another
     /// controller may lack a longer prefix, or still hold a deleted token.
@@ -63,7 +63,7 @@ impl Caller {
     pub(crate) fn verified(controller_name: &str, credential: &Credential, peer: Option<Peer>) -> Self {
         let principal = match credential {
             Credential::LocalSocket => Principal::Local(controller_name.to_owned()),
-            Credential::Token(token) => Principal::Token(token.id.to_string()),
+            Credential::Token(token) | Credential::Console(token) => Principal::Token(token.id.to_string()),
             Credential::Address(address) => Principal::Address(*address),
         };
         let origin = origin(peer);
@@ -122,8 +122,8 @@ pub(super) fn missing_token() -> Failure {
 
 pub(crate) fn invalid_token() -> Failure {
     unauthorized("the API token is unknown, expired or revoked").remedy(
-        "an administrator can list the tokens with `storctl token list` and create one with `storctl token \
-         create`",
+        "if a session has ended, run `storctl login` again; an administrator can list the tokens with `storctl \
+         token list` and create one with `storctl token create`",
     )
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn unmapped_address(address: IpAddr) -> Failure {
     ))
 }
 
-fn tls_required() -> Failure {
+pub(crate) fn tls_required() -> Failure {
     Failure::new(
         StatusCode::FORBIDDEN,
         "tls-only",
@@ -154,7 +154,7 @@ fn tls_required() -> Failure {
 pub(crate) fn is_public(path: &str) -> bool {
     matches!(
         path,
-        "/healthz" | "/readyz" | "/metrics" | "/ca.pem" | "/api/v1/openapi.json"
+        "/healthz" | "/readyz" | "/metrics" | "/ca.pem" | "/api/v1/openapi.json" | "/api/v1/login"
     )
 }
 
@@ -167,6 +167,10 @@ pub(crate) fn origin(peer: Option<Peer>) -> String {
     }
 }
 
+/// Marks a request that the web console makes inside the process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FromConsole;
+
 /// What a request offers for its authentication.
 #[derive(Debug)]
 pub(crate) enum Credential {
@@ -174,6 +178,8 @@ pub(crate) enum Credential {
     LocalSocket,
     /// An API token, whose secret is not verified yet.
     Token(AccessToken),
+    /// Like `Token`, from the web console, which may also have the secret of one of its sessions.
+    Console(AccessToken),
     /// The source address, which must be in the network of a token.
     Address(IpAddr),
 }
@@ -194,7 +200,14 @@ pub(crate) fn credential(request: &Request, may_use_address: bool) -> Result<Cre
                 .ok()
                 .and_then(|text| text.strip_prefix("Bearer "));
             let token = token.and_then(|text| text.parse().ok());
-            token.map(Credential::Token).ok_or_else(invalid_token)
+            let is_console = request.extensions().get::<FromConsole>().is_some();
+            token
+                .map(if is_console {
+                    Credential::Console
+                } else {
+                    Credential::Token
+                })
+                .ok_or_else(invalid_token)
         }
     }
 }

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use stor_catalogue::api_token::{self, ApiToken, Role};
 use stor_catalogue::command::By;
 use stor_catalogue::outcome::Object;
-use stor_catalogue::source_network;
+use stor_catalogue::{login, source_network};
 use stor_cluster::cluster::{Cluster, ClusterError, Context, ReadView, now};
 
 use super::authenticate::{Caller, Principal, invalid_token, missing_token, unmapped_address};
@@ -112,12 +112,18 @@ pub(crate) async fn admit(
         Some(Principal::Local(controller)) => (format!("administrator on {controller}"), Role::Admin, None),
         Some(Principal::Controller(name)) => (format!("controller {name}"), Role::Viewer, None),
         Some(Principal::Token(id)) => {
-            let found = api_token::token_by_id(token_view(cluster).await?.rows(), id).await?;
-            grant(
-                found
-                    .filter(|token| !token.is_expired(&now()))
-                    .ok_or_else(invalid_token)?,
-            )?
+            let mut view = token_view(cluster).await?;
+            match api_token::token_by_id(view.rows(), id).await? {
+                Some(token) if token.is_expired(&now()) => return Err(invalid_token()),
+                Some(token) => grant(token)?,
+                None => {
+                    let session = login::session(view.rows(), id)
+                        .await?
+                        .filter(|one| one.expires > now())
+                        .ok_or_else(invalid_token)?;
+                    (session.actor, session.role, session.tenant)
+                }
+            }
         }
         Some(Principal::Address(address)) => {
             let found =

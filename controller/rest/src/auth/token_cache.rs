@@ -11,8 +11,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use stor_catalogue::api_token;
 use stor_catalogue::source_network::Network;
+use stor_catalogue::{api_token, login};
 use stor_cluster::cluster::{Cluster, now};
 use tokio::time::Instant;
 
@@ -26,9 +26,9 @@ const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(250);
 /// One controller's cache of API token hashes, with shared reloads for unknown tokens.
 #[derive(Debug, Default)]
 pub(crate) struct TokenCache {
-    /// Maps each token id to the hash of its secret. The leader checks validity and role again for every
-    /// request.
-    hashes: Mutex<HashMap<String, String>>,
+    /// Maps the id of each token and session to the hash of its secret, and to whether only the console may use it.
+    /// The leader checks validity and role again for every request.
+    hashes: Mutex<HashMap<String, (String, bool)>>,
     /// The source networks of all tokens. The leader selects the token for every request.
     networks: Mutex<HashSet<Network>>,
     local_reload: SharedReload,
@@ -71,10 +71,12 @@ impl TokenCache {
     fn contains(&self, credential: &Credential) -> bool {
         match credential {
             Credential::LocalSocket => true,
-            Credential::Token(token) => {
+            Credential::Token(token) | Credential::Console(token) => {
                 let (id, hash) = (token.id.to_string(), token.secret.hash());
                 let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
-                hashes.get(&id) == Some(&hash)
+                hashes.get(&id).is_some_and(|(known, is_console)| {
+                    *known == hash && (!is_console || matches!(credential, Credential::Console(_)))
+                })
             }
             Credential::Address(address) => {
                 let networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -87,18 +89,24 @@ impl TokenCache {
     async fn reload(&self, cluster: &Cluster) -> bool {
         let loading = async {
             let mut view = cluster.local_read_view().await?;
-            api_token::tokens(view.rows(), "", u64::MAX)
-                .await
-                .map_err(Into::into)
+            let tokens = api_token::tokens(view.rows(), "", u64::MAX).await?;
+            Ok((tokens, login::sessions(view.rows(), &now()).await?))
         };
-        let tokens: Result<_, stor_cluster::cluster::ClusterError> = loading.await;
-        let Ok(tokens) = tokens else { return false };
+        let loaded: Result<_, stor_cluster::cluster::ClusterError> = loading.await;
+        let Ok((tokens, sessions)) = loaded else {
+            return false;
+        };
         let now = now();
         let unexpired = tokens.iter().filter(|token| !token.is_expired(&now));
         let networks = unexpired.flat_map(|token| &token.networks);
         let networks = networks.filter_map(|text| text.parse().ok()).collect();
         *self.networks.lock().unwrap_or_else(PoisonError::into_inner) = networks;
-        let hashes = tokens.into_iter().map(|token| (token.id, token.secret)).collect();
+        let sessions = sessions
+            .into_iter()
+            .map(|one| (one.id, (one.secret, one.is_console)));
+        let hashes = sessions
+            .chain(tokens.into_iter().map(|token| (token.id, (token.secret, false))))
+            .collect();
         *self.hashes.lock().unwrap_or_else(PoisonError::into_inner) = hashes;
         true
     }

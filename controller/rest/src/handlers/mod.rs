@@ -12,12 +12,14 @@ mod engines;
 mod events;
 mod io;
 mod join_tokens;
+pub(crate) mod login;
 mod metrics;
 mod mirrors;
 mod node_check;
 mod node_cordon;
 mod node_drain;
 mod nodes;
+mod oidc;
 pub(crate) mod openapi;
 mod orphans;
 mod own_token;
@@ -34,6 +36,7 @@ mod rollback;
 mod schedule_spec;
 mod schedules;
 mod scrubs;
+mod sessions;
 mod snapshot_diff;
 mod snapshot_restore;
 mod snapshots;
@@ -196,6 +199,13 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(tenants::set), Admin, NoTenants)
         .route(routes!(tenants::delete), Admin, NoTenants)
         .route(routes!(tenants::join_token), Admin, NoTenants)
+        .route(routes!(oidc::get), Admin, NoTenants)
+        .route(routes!(oidc::set), Admin, NoTenants)
+        .route(routes!(oidc::delete), Admin, NoTenants)
+        .route(routes!(sessions::list), Admin, NoTenants)
+        .route(routes!(sessions::delete), Admin, NoTenants)
+        .route(routes!(sessions::open), Viewer, OwnObjects)
+        .route(routes!(sessions::close), Viewer, OwnObjects)
         .route(routes!(tokens::list), Admin, NoTenants)
         .route(routes!(tokens::create), Admin, NoTenants)
         .route(routes!(tokens::delete), Admin, NoTenants)
@@ -217,5 +227,6 @@ pub(crate) fn local_routes(document: Option<OpenApi>) -> Routes<Arc<LeaderProxy>
         .public(routes!(metrics::of_controller))
         .public(routes!(probes::openapi))
         .public(routes!(probes::authority))
+        .public(routes!(login::methods, login::step))
         .route(routes!(backup::download), Admin, NoTenants)
 }

@@ -23,7 +23,7 @@ pub(super) async fn get(
     let permitted = OPERATIONS
         .iter()
         .filter(|operation| operation.requirement.is_met(caller.role));
-    let name = caller.name.trim_start_matches("token ").to_owned();
+    let name = super::sessions::bare_name(&caller.name);
     Ok(Json(Identity::new(
         name,
         super::tokens::role_to_api(caller.role.word()),

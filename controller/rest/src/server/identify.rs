@@ -60,7 +60,7 @@ async fn verify(proxy: &LeaderProxy, credential: &Credential, peer: Option<Peer>
         Ok(()) => Ok(Caller::verified(&proxy.cluster.raft.me().name, credential, peer)),
         Err(VerifyError::Invalid) => Err(match credential {
             Credential::Address(address) => unmapped_address(*address),
-            Credential::Token(_) | Credential::LocalSocket => invalid_token(),
+            Credential::Token(_) | Credential::Console(_) | Credential::LocalSocket => invalid_token(),
         }),
         Err(VerifyError::NoLeader) => Err(proxy.no_quorum().await.unwrap_or_else(Failure::no_leader)),
     }

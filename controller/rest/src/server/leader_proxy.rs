@@ -56,6 +56,8 @@ pub struct LeaderProxy {
     pub(crate) watchers: Arc<Semaphore>,
     /// Open watch streams for each token.
     pub(crate) watchers_per_client: PerClientLimit<String>,
+    /// Logins in progress from each origin, and under `None` from all.
+    pub(crate) logins: PerClientLimit<Option<String>>,
     pub(crate) token_cache: TokenCache,
     pub(crate) denials: DenialLog,
     pub(crate) admission: AdmissionControl,
@@ -79,6 +81,7 @@ impl LeaderProxy {
             runtime,
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             watchers_per_client: PerClientLimit::default(),
+            logins: PerClientLimit::default(),
             token_cache: TokenCache::default(),
             denials,
             admission: AdmissionControl::default(),

@@ -346,6 +346,11 @@ impl Client {
         self.get(&format!("/api/v1/schedules/{}", segment(name))).await
     }
 
+    /// All sessions.
+    pub async fn sessions(&self) -> Result<Vec<crate::objects::Session>, Error> {
+        self.list("/api/v1/sessions", &Filter::default()).await
+    }
+
     /// All mirrors.
     pub async fn mirrors(&self) -> Result<Vec<Mirror>, Error> {
         self.list("/api/v1/mirrors", &Filter::default()).await

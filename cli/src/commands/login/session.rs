@@ -1,0 +1,79 @@
+//! The `storctl session` commands: the logins of users and of the web console.
+
+use clap::Subcommand;
+use stor_api::calls;
+use stor_api::objects::Session;
+
+use crate::context::Context;
+use crate::duration::short_time;
+use crate::error::{Exit, Failure};
+use crate::output::Done;
+use crate::output::table::{Column, Table};
+use crate::parse;
+
+/// Subcommands of `storctl session`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SessionVerb {
+    /// List the sessions that have not expired
+    List,
+    /// Revoke a session immediately
+    Delete {
+        /// Session ID
+        #[arg(required_unless_present = "user", conflicts_with = "user", value_parser = parse::existing)]
+        id: Option<String>,
+        /// Revoke all sessions of this user
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
+    },
+}
+
+/// Runs a `storctl session` subcommand.
+pub(crate) async fn run(context: &Context, verb: SessionVerb) -> Result<(), Failure> {
+    let SessionVerb::Delete { id, user } = verb else {
+        return context
+            .out
+            .list(context.client.sessions().await?, "no sessions found", table);
+    };
+    let (name, label, call) = match (id, user) {
+        (Some(id), _) => (id.clone(), format!("session {id}"), calls::delete_session(&id)),
+        (None, Some(user)) => (
+            user.clone(),
+            format!("the sessions of {user}"),
+            calls::delete_sessions_of(&user),
+        ),
+        (None, None) => return Err(Failure::new(Exit::Usage, "give a session ID or --user")),
+    };
+    if context.dry_run {
+        return context.out.plan(&context.client.send(call.dry_run()).await?);
+    }
+    context.client.send(call).await?;
+    context.out.done(
+        &Done::new("session", &name, "deleted"),
+        &format!("revoked {label}"),
+    )
+}
+
+fn table(sessions: &[Session]) -> Table {
+    let mut table =
+        Table::new(&["ID", "USER", "ROLE", "TENANT", "KIND", "CREATED", "EXPIRES"].map(Column::left));
+    for one in sessions {
+        let (tenant, created, expires) = (
+            one.tenant.as_deref().unwrap_or("-"),
+            short_time(&one.created),
+            short_time(&one.expires_at),
+        );
+        table.row(
+            [
+                one.id.as_str(),
+                &one.user,
+                &one.role,
+                tenant,
+                &one.kind,
+                &created,
+                &expires,
+            ]
+            .map(Into::into),
+        );
+    }
+    table
+}

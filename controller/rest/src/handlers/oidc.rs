@@ -1,0 +1,138 @@
+//! Handlers for the settings of the OpenID provider.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::http::StatusCode;
+use stor_api::objects::{OidcSettings, TokenRole};
+use stor_api::problem::Problem;
+use stor_catalogue::{Action, login};
+use stor_cluster::cluster::{Context, ReadView};
+use stor_oidc::Provider;
+
+use crate::extract::{Body, MutationOptions, NoParams, Params};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, no_content, object};
+
+/// Time limit for each request to the provider.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Allowed number of mappings.
+const MAPPINGS: RangeInclusive<usize> = 1..=256;
+/// Allowed lifetime of a session, in seconds.
+const LIFETIMES: RangeInclusive<u64> = 1..=30 * 86_400;
+
+pub(super) async fn settings(mut view: ReadView) -> Result<(OidcSettings, u64), Failure> {
+    login::provider(view.rows()).await?.ok_or_else(|| {
+        Failure::part_not_found("OpenID provider")
+            .remedy("an administrator can add one with `storctl oidc set`")
+    })
+}
+
+pub(super) fn provider(settings: &OidcSettings) -> Result<Provider, Failure> {
+    Ok(Provider {
+        http: stor_backup::http_client(settings.ca_certificates.as_deref(), PROVIDER_TIMEOUT)
+            .map_err(Failure::invalid)?,
+        issuer: settings.issuer.clone(),
+        client_id: settings.client_id.clone(),
+    })
+}
+
+/// Validates the settings, and fills in their defaults.
+fn normalize(settings: &mut OidcSettings) -> Result<(), &'static str> {
+    settings.issuer = settings
+        .issuer
+        .trim()
+        .trim_end_matches("/.well-known/openid-configuration")
+        .trim_end_matches('/')
+        .to_owned();
+    if settings.scopes.is_empty() {
+        settings.scopes = vec!["email".to_owned(), "profile".to_owned()];
+    }
+    settings.scopes.retain(|scope| scope != "openid");
+    settings.scopes.insert(0, "openid".to_owned());
+    settings.groups_claim.get_or_insert_with(|| "groups".to_owned());
+    settings.name_claim.get_or_insert_with(|| "email".to_owned());
+    if !LIFETIMES.contains(
+        settings
+            .session_seconds
+            .get_or_insert(super::sessions::DEFAULT_SECONDS),
+    ) {
+        Err("a session lasts from a second to 30 days")
+    } else if settings.client_id.is_empty() {
+        Err("the client ID is empty")
+    } else if !MAPPINGS.contains(&settings.mappings.len()) {
+        Err("map 1 to 256 groups to roles")
+    } else if settings
+        .mappings
+        .iter()
+        .any(|one| one.group.is_empty() || (one.role == TokenRole::Tenant) != one.tenant.is_some())
+    {
+        Err("each mapping needs a group, and has a tenant only with the role tenant")
+    } else {
+        Ok(())
+    }
+}
+
+async fn show(ctx: &Context) -> HandlerResult {
+    let (mut settings, revision) = settings(ctx.read_view().await?).await?;
+    settings.client_secret = None;
+    Ok(object(StatusCode::OK, revision, &settings))
+}
+
+/// Get the settings of the OpenID provider, without the client's secret.
+#[utoipa::path(get, path = "/api/v1/oidc", operation_id = "oidc_get", tag = "tokens",
+    responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
+pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    show(&ctx).await
+}
+
+/// Replace the settings of the OpenID provider. A change ends the sessions of all its users.
+///
+/// The leader first reads the provider's metadata and keys.
+#[utoipa::path(post, path = "/api/v1/oidc", operation_id = "oidc_set", tag = "tokens", params(MutationOptions),
+    request_body = OidcSettings, responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+    Body(mut settings): Body<OidcSettings>,
+) -> HandlerResult {
+    normalize(&mut settings).map_err(Failure::invalid)?;
+    provider(&settings)?.test().await.map_err(|error| {
+        Failure::invalid(format!("cannot use the OpenID provider: {error}"))
+            .remedy("check the issuer's URL, and give a private CA with --issuer-ca-file")
+    })?;
+    let step = format!(
+        "let users log in through {}, and end their current sessions",
+        settings.issuer
+    );
+    change(
+        &ctx,
+        options,
+        Action::SetOidc {
+            settings: Some(Box::new(settings)),
+        },
+        step,
+        |_| show(&ctx),
+    )
+    .await
+}
+
+/// Remove the OpenID provider, and end the sessions of its users.
+#[utoipa::path(delete, path = "/api/v1/oidc", operation_id = "oidc_delete", tag = "tokens", params(MutationOptions),
+    responses((status = 204), (status = "default", body = Problem)))]
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    settings(ctx.read_view().await?).await?;
+    let step = "remove the OpenID provider, and end the sessions of its users".to_owned();
+    change(
+        &ctx,
+        options,
+        Action::SetOidc { settings: None },
+        step,
+        async |_| Ok(no_content()),
+    )
+    .await
+}

@@ -1,0 +1,146 @@
+//! Handlers for sessions.
+
+use axum::http::HeaderMap;
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use jiff::Timestamp;
+use stor_api::objects::{Login, Page, Session};
+use stor_api::problem::Problem;
+use stor_catalogue::{Action, api_token, login};
+use stor_cluster::cluster::{Cluster, Context, now};
+use stor_pki::AccessToken;
+
+use crate::auth::authenticate::token_of;
+use crate::auth::authorize::Authorized;
+use crate::extract::{ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, no_content, paginate};
+
+/// The lifetime of a session, unless the provider's settings give another.
+pub(super) const DEFAULT_SECONDS: u64 = 8 * 3600;
+
+/// The name of an actor of the audit log, without its kind.
+pub(super) fn bare_name(actor: &str) -> String {
+    actor
+        .strip_prefix("token ")
+        .or(actor.strip_prefix("user "))
+        .unwrap_or(actor)
+        .to_owned()
+}
+
+fn to_api(row: login::Session) -> Session {
+    let mut session = Session::default();
+    (session.id, session.user, session.role) = (row.id, bare_name(&row.actor), row.role.word().to_owned());
+    (session.tenant, session.created, session.expires_at) = (row.tenant, row.created, row.expires);
+    session.kind = String::from(if row.is_console { "console" } else { "api" });
+    session
+}
+
+/// Drafts a console session, and returns it with its secret.
+pub(super) fn draft(
+    cluster: &Cluster,
+    access: Authorized,
+    seconds: u64,
+) -> Result<(login::Session, AccessToken), Failure> {
+    let token = AccessToken::of(
+        cluster.credentials.authority().pin(),
+        "session",
+        &stor_pki::nonce()?,
+    );
+    let session = login::Session {
+        id: token.id.to_string(),
+        secret: token.secret.hash(),
+        actor: access.name,
+        role: access.role,
+        tenant: access.tenant,
+        is_console: true,
+        parent: None,
+        provider: None,
+        created: now(),
+        expires: format!(
+            "{:.3}",
+            Timestamp::now() + std::time::Duration::from_secs(seconds)
+        ),
+    };
+    Ok((session, token))
+}
+
+pub(super) fn opened(session: login::Session, token: &AccessToken) -> Json<Login> {
+    let mut login = Login::default();
+    (login.secret, login.session) = (Some(token.reveal()), Some(to_api(session)));
+    Json(login)
+}
+
+/// Start a session of the web console with the caller's access. It ends with the caller's token at the latest.
+#[utoipa::path(post, path = "/api/v1/own-session", operation_id = "sessions_open", tag = "tokens",
+    responses((status = 200, body = Login), (status = "default", body = Problem)))]
+pub(super) async fn open(
+    Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
+    headers: HeaderMap,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    let parent =
+        token_of(&headers).ok_or_else(|| Failure::invalid("a session needs a request with an API token"))?;
+    let (mut session, token) = draft(ctx.cluster(), caller, DEFAULT_SECONDS)?;
+    let mut view = ctx.read_view().await?;
+    let mut end = api_token::token_by_id(view.rows(), &parent)
+        .await?
+        .and_then(|one| one.expires);
+    if let Some(own) = login::session(view.rows(), &parent).await? {
+        (end, session.provider) = (Some(own.expires), own.provider);
+    }
+    drop(view);
+    session.expires = end.into_iter().fold(session.expires, String::min);
+    session.parent = Some(parent);
+    ctx.propose(Action::LogIn(Box::new(session.clone()))).await??;
+    Ok(opened(session, &token).into_response())
+}
+
+/// End the caller's session. An API token stays valid.
+#[utoipa::path(delete, path = "/api/v1/own-session", operation_id = "sessions_close", tag = "tokens",
+    responses((status = 204), (status = "default", body = Problem)))]
+pub(super) async fn close(
+    Extension(ctx): Extension<Context>,
+    headers: HeaderMap,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    let name = token_of(&headers).unwrap_or_default();
+    if login::session(ctx.read_view().await?.rows(), &name)
+        .await?
+        .is_some()
+    {
+        ctx.propose(Action::EndSession { name }).await??;
+    }
+    Ok(no_content())
+}
+
+/// List the sessions that have not expired.
+#[utoipa::path(get, path = "/api/v1/sessions", operation_id = "sessions_list", tag = "tokens", params(ListParams),
+    responses((status = 200, body = Page<Session>), (status = "default", body = Problem)))]
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let rows = login::sessions(ctx.read_view().await?.rows(), &now()).await?;
+    Ok(paginate(
+        rows.into_iter().map(to_api).collect(),
+        &list,
+        |one: &Session| one.id.clone(),
+    ))
+}
+
+/// Revoke a session immediately. `user:NAME` in place of the ID revokes all sessions of that user.
+#[utoipa::path(delete, path = "/api/v1/sessions/{session}", operation_id = "sessions_delete", tag = "tokens",
+    params(("session" = String, Path), MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let step = format!("revoke session {name}");
+    change(&ctx, options, Action::EndSession { name }, step, async |_| {
+        Ok(no_content())
+    })
+    .await
+}
