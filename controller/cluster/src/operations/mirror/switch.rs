@@ -1,12 +1,13 @@
 //! Demotion, promotion and rejoin. All but a forced promotion first read the remote, so that they act on fresh
 //! evidence of what the other cluster has done.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::{BoxFuture, join_all};
 use stor_api::objects::{MirrorSwitch, Plan};
 use stor_backup::{Record, lineage};
 use stor_catalogue::command::{Switch, SwitchMirrors, SwitchedVolume};
 use stor_catalogue::mirror::Mirror;
-use stor_catalogue::row::Volume;
 use stor_catalogue::{Action, Outcome, load, snapshot};
 use stor_decisions::mirror::{can_rejoin, final_backup};
 use uuid::Uuid;
@@ -75,7 +76,7 @@ async fn draft(
         switch,
         volumes: Vec::new(),
     };
-    let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
+    let (mut steps, mut unchecked) = (BTreeMap::new(), Vec::new());
     for (mirror, volume) in select(&mut view, request, switch).await? {
         let mut entry = SwitchedVolume {
             name: volume.name.clone(),
@@ -93,7 +94,7 @@ async fn draft(
         });
         command.volumes.push(entry);
         if view.check(&alone).await?? != Outcome::Unchanged {
-            steps.push(describe(switch, &mirror, &volume));
+            steps.insert(volume.name.clone(), describe(switch, &mirror, &volume.name));
             if switch == Switch::Promote
                 || switch != Switch::Force && (!mirror.follows() || mirror.handover().is_some())
             {
@@ -106,7 +107,7 @@ async fn draft(
         }
     }
     drop(view);
-    let mut without_rival = Vec::new();
+
     for batch in unchecked.chunks(MAX_READS) {
         let reads: Vec<_> = batch
             .iter()
@@ -120,16 +121,14 @@ async fn draft(
                 && mirror.is_primary
                 && lineage::rival(&mirror.own_tip(cluster), &records).is_none()
             {
-                without_rival.push(name);
+                command.volumes.retain(|one| one.name != *name);
+                steps.remove(name);
             } else {
                 check_history(switch, (mirror, name), &records, cluster)?;
             }
         }
     }
-    for name in without_rival {
-        command.volumes.retain(|one| one.name != *name);
-        steps.retain(|step| !step.starts_with(&format!("{name}: ")));
-    }
+
     if command.volumes.is_empty() {
         return Err(conflict(
             "cannot rejoin: no other cluster has taken over a selected volume".to_owned(),
@@ -137,7 +136,7 @@ async fn draft(
             REJOIN_REMEDY,
         ));
     }
-    Ok((command, steps))
+    Ok((command, steps.into_values().collect()))
 }
 
 const REJOIN_REMEDY: &str = "promote the standby in the other cluster first, and wait for its first backup";
@@ -177,19 +176,19 @@ fn check_history(
     })
 }
 
-fn describe(switch: Switch, mirror: &Mirror, volume: &Volume) -> String {
+fn describe(switch: Switch, mirror: &Mirror, name: &str) -> String {
     let applied = mirror
         .applied
         .as_ref()
         .filter(|_| mirror.follows())
         .map(|point| &point.record.description);
-    let step = match (switch, applied) {
-        (Switch::Demote(_), _) if mirror.wants_promotion => "withdraw the promotion".to_owned(),
+    match (switch, applied) {
+        (Switch::Demote(_), _) if mirror.wants_promotion => format!("withdraw the promotion of {name}"),
         (Switch::Demote(_), _) => format!(
-            "forbid attaching, and upload a final backup to remote {}",
+            "forbid attaching {name}, and upload a final backup to remote {}",
             mirror.remote
         ),
-        (Switch::Promote, _) => "apply the final backup, and become the primary".to_owned(),
+        (Switch::Promote, _) => format!("apply the final backup to {name}, and make it the primary"),
         (Switch::Force, Some(backup)) => {
             let hint = if mirror.findings.has_final && !backup.lineage.is_final() {
                 ", although a promotion without --force would lose nothing"
@@ -200,15 +199,14 @@ fn describe(switch: Switch, mirror: &Mirror, volume: &Volume) -> String {
                 jiff::Timestamp::now().duration_since(time).as_secs().max(0)
             });
             format!(
-                "become the primary with the data of {}, which is {:#} old; later writes are missing{hint}",
+                "make {name} the primary with the data of {}, which is {:#} old; later writes are missing{hint}",
                 backup.created,
                 jiff::SignedDuration::from_secs(age)
             )
         }
-        (Switch::Force, None) => "become the primary with the volume's present content".to_owned(),
+        (Switch::Force, None) => format!("make {name} the primary with its present content"),
         (Switch::Rejoin, _) => {
-            "keep the present content as a snapshot, and replace it with that of the other primary".to_owned()
+            format!("keep the content of {name} as a snapshot, and replace it with that of the other primary")
         }
-    };
-    format!("{}: {step}", volume.name)
+    }
 }
