@@ -36,6 +36,8 @@ mod rest;
 #[cfg(feature = "daemons")]
 mod text;
 mod wire;
+#[cfg(feature = "daemons")]
+mod yaml;
 
 /// A fuzz entry point: a consumer of external input, with its memory limit.
 #[derive(Clone, Copy, Debug)]
@@ -114,6 +116,8 @@ pub const ENTRIES: &[Entry] = &[
     entry("backup-settings", stor_backup::fuzzing::settings, 256, 64 << 10),
     #[cfg(feature = "daemons")]
     entry("wrapped-key", encryption::wrapped_key, 16, 8 << 10),
+    #[cfg(feature = "daemons")]
+    entry("yaml", yaml::file, 4 << 10, 64 << 10),
 ];
 
 #[cfg(test)]

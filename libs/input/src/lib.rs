@@ -12,6 +12,7 @@ pub mod disk_image;
 pub mod duration;
 pub mod property;
 pub mod text;
+pub mod yaml;
 
 use thiserror::Error;
 
