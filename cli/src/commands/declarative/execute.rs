@@ -1,0 +1,223 @@
+//! The two passes of `storctl apply`: a dry run of the requests, and then the requests.
+//!
+//! There is no transaction and no saved progress. A repeated command compares again, and makes the remaining changes.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use serde_json::Value;
+use stor_api::objects::SCHEDULE_PROPERTY;
+
+use super::cluster::{self, at};
+use super::files::MAX_ERRORS;
+use super::kinds::{Kind, PLACEMENT};
+use super::object::{Object, Objects};
+use super::plan::{Change, Plan};
+use super::requests::{self, Request};
+use super::secrets;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::output::{self, Format};
+use crate::wait::{self, PollResult};
+
+fn refused(exit: Exit, errors: &[String]) -> Failure {
+    Failure::new(exit, "cannot apply the configuration; nothing was changed")
+        .detail(errors.get(..MAX_ERRORS).unwrap_or(errors).join("\n"))
+        .help("correct the files or the cluster, and run the command again")
+}
+
+/// Checks the plan without changing anything, and returns the requests of each change.
+pub(super) async fn prepare(context: &Context, plan: &Plan<'_>) -> Result<Vec<Vec<Request>>, Failure> {
+    if !plan.refusals.is_empty() {
+        return Err(refused(Exit::Conflict, &plan.refusals));
+    }
+    let (mut prepared, mut errors) = (Vec::new(), Vec::new());
+    for change in &plan.changes {
+        match secrets::of(change) {
+            Ok(secrets) => prepared.push(requests::of(change, &plan.result, secrets)),
+            Err(error) => errors.push(error),
+        }
+    }
+    if !errors.is_empty() {
+        return Err(refused(Exit::Usage, &errors));
+    }
+    let pending: BTreeSet<_> = plan.changes.iter().map(|change| change.wanted.key()).collect();
+    let kinds: BTreeSet<_> = pending.iter().map(|key| key.0).collect();
+    for (change, requests) in plan.changes.iter().zip(&prepared) {
+        let after = plan.result.get(&change.wanted.key()).unwrap_or(change.wanted);
+        let mut awaited = after.references();
+        awaited.retain(|(_, kind, name)| pending.contains(&(*kind, (*name).to_owned())));
+        let awaits = |kind| awaited.iter().any(|reference| reference.1 == kind);
+        let is_new = change.current.is_none();
+        for (index, request) in requests.iter().enumerate() {
+            let mut request = request.clone();
+            if let (true, Kind::Volume, Value::Object(body)) =
+                (is_new && index == 0, after.kind, &mut request.body)
+            {
+                // Ask for an equivalent volume that the controller can place now.
+                if awaits(Kind::Tenant) {
+                    body.remove("tenant");
+                }
+                if awaits(Kind::Class) {
+                    body.remove("class");
+                    let rules = PLACEMENT
+                        .into_iter()
+                        .chain(["replicas"])
+                        .filter(|field| after.has(field));
+                    body.extend(rules.map(|field| (field.to_owned(), after.get(field).clone())));
+                }
+            }
+            let Err(error) = context.client.send(request.call().dry_run()).await else {
+                continue;
+            };
+            let failure = Failure::from(error);
+            // An earlier change can lift these refusals. The plan has checked what it can of them.
+            let is_premature = match failure.problem.as_ref().map(|problem| problem.code()) {
+                Some("no-placement") => {
+                    kinds.contains(&Kind::Pool)
+                        || kinds.contains(&Kind::Node)
+                        || (!is_new && (awaits(Kind::Class) || awaits(Kind::Tenant)))
+                }
+                Some("quota") => awaits(Kind::Tenant),
+                // The dry run has still checked the caller's role.
+                _ if is_new && index > 0 => failure.exit == Exit::NotFound,
+                _ if failure.exit == Exit::NotFound => after.kind != Kind::Pool && !awaited.is_empty(),
+                _ => {
+                    failure.exit == Exit::Conflict
+                        && joins_schedule(change, &request)
+                        && kinds.contains(&Kind::Remote)
+                }
+            };
+            if !is_premature {
+                return Err(locate(
+                    failure,
+                    change.wanted,
+                    request.field,
+                    "nothing was changed",
+                ));
+            }
+        }
+    }
+    Ok(prepared)
+}
+
+fn joins_schedule(change: &Change<'_>, request: &Request) -> bool {
+    request.field == "properties" && change.wanted.property(SCHEDULE_PROPERTY).is_some()
+}
+
+fn locate(mut failure: Failure, object: &Object, field: &str, outcome: &str) -> Failure {
+    failure.title = object.error(field, &failure.title);
+    if failure
+        .problem
+        .as_ref()
+        .is_some_and(|problem| problem.code() == "disk-in-use")
+    {
+        "choose a blank disk, or erase this one with `storctl pool create --wipe`"
+            .clone_into(&mut failure.help);
+    }
+    failure.help = format!("{}\n{outcome}", failure.help).trim_start().into();
+    failure
+}
+
+pub(super) async fn run(
+    context: &Context,
+    plan: &Plan<'_>,
+    prepared: &[Vec<Request>],
+) -> Result<(), Failure> {
+    const OUTCOME: &str = "earlier changes remain; run the command again to continue";
+    // A volume and a schedule can name each other, so volumes join their schedules in a second round.
+    for is_joining in [false, true] {
+        for (change, requests) in plan.changes.iter().zip(prepared) {
+            for (index, request) in requests.iter().enumerate() {
+                if joins_schedule(change, request) != is_joining {
+                    continue;
+                }
+                let sent = send(context, change, request, index == 0).await;
+                sent.map_err(|failure| locate(failure, change.wanted, request.field, OUTCOME))?;
+                if index + 1 == requests.len() && context.out.format == Format::Table {
+                    let verb = if change.current.is_some() {
+                        "updated"
+                    } else {
+                        "created"
+                    };
+                    output::print(&format!("{} {verb}\n", change.wanted))?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn send(
+    context: &Context,
+    change: &Change<'_>,
+    request: &Request,
+    is_first: bool,
+) -> Result<(), Failure> {
+    let (kind, path) = (change.wanted.kind, change.wanted.path());
+    // The plan may be minutes old, and what it took for an increase must not have become a decrease.
+    if let Some(current) = change.current.filter(|_| is_first)
+        && cluster::convert(kind, &cluster::get(context, &path).await?).values != current.values
+    {
+        return Err(Failure::new(
+            Exit::Conflict,
+            "another client has changed it meanwhile",
+        ));
+    }
+    let response: Value = context.client.send(request.call().returning()).await?;
+    if let Some(warning) = at(&response, "warning").as_str() {
+        output::note(&format!(
+            "warning: {}: {}",
+            change.wanted,
+            stor_input::text::printable(warning)
+        ));
+    }
+    let is_created = is_first && change.current.is_none();
+    let must_wait = match kind {
+        // Also with `--no-wait`, because volumes are placed in it.
+        Kind::Pool => is_created,
+        Kind::Volume => !context.no_wait && (is_created || request.field == "size"),
+        _ => false,
+    };
+    if !must_wait {
+        return Ok(());
+    }
+    settle(context, change.wanted).await
+}
+
+/// Waits for the declared objects that an earlier command left unfinished, so that a repetition hides no failure.
+pub(super) async fn settle_existing(
+    context: &Context,
+    files: &Objects,
+    cluster: &Objects,
+) -> Result<(), Failure> {
+    for (key, object) in files {
+        if !context.no_wait && cluster.get(key).is_some_and(|current| current.is_unsettled) {
+            let settled = settle(context, object).await;
+            settled.map_err(|failure| locate(failure, object, "name", "all settings are applied"))?;
+        }
+    }
+    Ok(())
+}
+
+async fn settle(context: &Context, wanted: &Object) -> Result<(), Failure> {
+    let path = wanted.path();
+    let mut context = context.clone();
+    context.deadline = Instant::now() + context.timeout;
+    wait::until(&context, &wanted.to_string(), async || {
+        let object = cluster::get(&context, &path).await?;
+        let text = |key| at(&object, key).as_str().unwrap_or_default();
+        match text("state") {
+            "failed" => Err(
+                Failure::failed(format!("it has failed: {}{}", text("error"), text("reason")))
+                    .help("`storctl status` shows the remedy"),
+            ),
+            state @ ("pending" | "offline" | "creating") => Ok(PollResult::Pending(state.to_owned(), None)),
+            _ if at(&object, "growing_to_bytes").is_u64() => {
+                Ok(PollResult::Pending("growing".to_owned(), None))
+            }
+            _ => Ok(PollResult::Done(())),
+        }
+    })
+    .await
+}
