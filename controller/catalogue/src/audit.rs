@@ -10,6 +10,7 @@ use crate::command::{
     ProtectVolume, RemoveReplica, ReplacePool, SetReplicaCount, StartExport, StartImport, StartScrub,
     UndoRollBack,
 };
+use crate::log_filter::LogFilter;
 use crate::outcome::{Outcome, Reply};
 use crate::query::{Loading, from_columns, integer};
 use crate::sql;
@@ -248,24 +249,27 @@ impl Summary {
     }
 }
 
-/// Changes after `after`, oldest first.
-pub fn audit(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<AuditEntry>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::AUDIT_AFTER)
-            .bind(integer(after))
-            .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
-}
-
-/// Loads the entries before the sequence number `before`, newest first. With 0, starts from the newest entry.
-pub fn newest(conn: &mut SqliteConnection, before: u64, limit: u64) -> Loading<'_, Vec<AuditEntry>> {
-    let before = if before == 0 { i64::MAX } else { integer(before) };
+/// Loads the entries that match `filter`. The list continues after the sequence number `after`, or starts from its
+/// first entry if that is 0.
+pub fn audit<'a>(
+    conn: &'a mut SqliteConnection,
+    filter: LogFilter<'a>,
+    newest_first: bool,
+    after: u64,
+    limit: u64,
+) -> Loading<'a, Vec<AuditEntry>> {
+    let (query, bound) = match (newest_first, after) {
+        (true, 0) => (sql::AUDIT_BEFORE, i64::MAX),
+        (true, _) => (sql::AUDIT_BEFORE, integer(after)),
+        (false, _) => (sql::AUDIT_AFTER, integer(after)),
+    };
     Box::pin(
-        sqlx::query_as(sql::AUDIT_BEFORE)
-            .bind(before)
+        sqlx::query_as(query)
+            .bind(bound)
             .bind(integer(limit))
+            .bind(filter.text)
+            .bind(filter.since)
+            .bind(filter.until)
             .fetch_all(conn),
     )
 }

@@ -12,7 +12,7 @@ use crate::command::{
 };
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = SCHEDULE_CONTROLS;
+pub const NEWEST: u32 = TEAMS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -94,6 +94,9 @@ pub const LOGINS: u32 = 17;
 /// A backup can be restored into an existing volume, and a volume can be mirrored.
 pub const MIRRORS: u32 = 16;
 
+/// A tenant or class can have an I/O ceiling, and webhooks can be created.
+pub const TEAMS: u32 = 17;
+
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or
     /// ignore one of its fields.
@@ -162,6 +165,11 @@ impl Action {
             | Self::AdvanceMirrors(_)
             | Self::DeleteMirror { .. } => MIRRORS,
             Self::ReplicaSlow(_) => SLOW_REPLICAS,
+            Self::SetTenantCeiling(_)
+            | Self::SetClassCeiling(_)
+            | Self::CreateWebhook(_)
+            | Self::AdvanceWebhook(_)
+            | Self::DeleteWebhook { .. } => TEAMS,
             Self::ExpireNode(_) => NODE_EXPIRY,
             Self::SetAnnotation(_) | Self::DeleteAnnotation(_) => ANNOTATIONS,
             Self::CreateFullBackup(_) => BACKUP_CHECKS,

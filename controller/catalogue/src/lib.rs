@@ -19,6 +19,7 @@ pub mod engine_rollout;
 pub mod feature_version;
 pub mod last_backup;
 pub mod load;
+pub mod log_filter;
 pub mod login;
 pub mod mirror;
 mod mutations;
@@ -35,6 +36,7 @@ pub mod tenant;
 #[cfg(test)]
 mod tests;
 pub mod transfer;
+pub mod webhook;
 
 // For the test fixture, which other crates compile too.
 #[cfg(test)]

@@ -77,6 +77,8 @@ pub enum Kind {
     Network,
     /// A volume's export over iSCSI or NVMe/TCP.
     Target,
+    /// A receiver of changes of the health checks.
+    Webhook,
     /// A mirror.
     Mirror,
 }
@@ -105,6 +107,7 @@ impl Kind {
             Self::Annotation => "annotation",
             Self::Network => "network",
             Self::Target => "target",
+            Self::Webhook => "webhook",
             Self::Mirror => "mirror",
         }
     }

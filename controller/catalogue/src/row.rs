@@ -134,6 +134,8 @@ pub struct Pool {
 pub struct Class {
     /// The settings of the class.
     pub spec: StoredClassSpec,
+    /// The I/O ceiling for each of its volumes.
+    pub ceiling: RateLimits,
     /// Number of volumes that use the class.
     pub volumes: u64,
     /// Index of the last entry that changed it.
@@ -191,8 +193,10 @@ pub struct Volume {
     pub rolling_back: bool,
     /// Descriptive properties set by users.
     pub properties: BTreeMap<String, String>,
-    /// The I/O rate limits that the volume's engine enforces.
+    /// The volume's own I/O rate limits.
     pub limits: RateLimits,
+    /// The lower of the current ceilings of its tenant and its class.
+    pub ceiling: RateLimits,
     /// The current timeouts of the volume's class.
     pub timeouts: crate::command::ClassTimeouts,
     /// Whether the volume has data locality, by its property or else by its class.
@@ -291,6 +295,11 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// The I/O rate limits that the volume's engine enforces.
+    pub fn effective_limits(&self) -> RateLimits {
+        self.limits.lowest(self.ceiling)
+    }
+
     /// The unfinished job that overwrites the volume.
     pub fn restore_job(&self) -> Option<Uuid> {
         self.restore.as_ref()?.job

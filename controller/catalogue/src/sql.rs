@@ -80,12 +80,12 @@ statements! {
     RENEW_API_TOKEN = "UPDATE api_tokens SET authority = ?1 WHERE name = ?2 AND authority IS NOT ?1";
     DELETE_API_TOKEN = "DELETE FROM api_tokens WHERE name = ?";
     TENANTS = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
-        COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
         LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name > ? ORDER BY t.name LIMIT ?";
     TENANT = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
-        COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
         LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name = ?";
@@ -102,10 +102,12 @@ statements! {
         LIMIT MAX(0, COALESCE((SELECT count FROM totals WHERE kind = 'audit'), 0) - ?))";
     TRIM_AUDIT_OF_CHANGE = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit WHERE change = ? \
         ORDER BY seq DESC LIMIT -1 OFFSET ?)";
-    AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ? \
-        ORDER BY seq LIMIT ?";
-    AUDIT_BEFORE = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq < ? \
-        ORDER BY seq DESC LIMIT ?";
+    AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ?1 \
+        AND instr(lower(printf('%s %s %s %s %s', who, origin, request, change, outcome)), lower(?3)) \
+        AND time >= ?4 AND (?5 = '' OR time <= ?5) ORDER BY seq LIMIT ?2";
+    AUDIT_BEFORE = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq < ?1 \
+        AND instr(lower(printf('%s %s %s %s %s', who, origin, request, change, outcome)), lower(?3)) \
+        AND time >= ?4 AND (?5 = '' OR time <= ?5) ORDER BY seq DESC LIMIT ?2";
     IDENTITY_KEY = "SELECT key FROM identities WHERE role = ? AND name = ?";
     JOINED_NODES = "SELECT name FROM identities WHERE role = 'node' ORDER BY name";
     SET_IDENTITY = "INSERT INTO identities (role, name, key, joined) VALUES (?, ?, ?, ?) \
@@ -220,10 +222,10 @@ statements! {
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
     INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
         sector_size, checksums, timeouts, locality, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
@@ -296,6 +298,8 @@ statements! {
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
         COALESCE((SELECT c.timeouts FROM classes c WHERE c.name = v.class), '{}') AS timeouts, \
+        COALESCE((SELECT c.ceiling FROM classes c WHERE c.name = v.class), '{}') AS class_ceiling, \
+        COALESCE((SELECT t.ceiling FROM tenants t WHERE t.name = v.tenant), '{}') AS tenant_ceiling, \
         COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
         (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) AS locality, \
         (SELECT json_group_array(json_object('snapshot', k.snapshot, 'name', n.name, 'replica', k.replica, \
@@ -666,9 +670,11 @@ statements! {
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ? FROM events";
     TRIM_EVENTS = "DELETE FROM events WHERE seq <= (SELECT MAX(seq) FROM events) - ?";
     EVENTS_AFTER = "SELECT seq, time, severity, kind, object, message FROM events \
-        WHERE seq > ?1 AND ?2 IN ('', object) ORDER BY seq LIMIT ?3";
+        WHERE seq > ?1 AND ?2 IN ('', object) AND instr(lower(printf('%s %s %s', kind, object, message)), lower(?4)) \
+        AND time >= ?5 AND (?6 = '' OR time <= ?6) AND instr(?7, severity) ORDER BY seq LIMIT ?3";
     EVENTS_BEFORE = "SELECT seq, time, severity, kind, object, message FROM events \
-        WHERE seq < ?1 AND ?2 IN ('', object) ORDER BY seq DESC LIMIT ?3";
+        WHERE seq < ?1 AND ?2 IN ('', object) AND instr(lower(printf('%s %s %s', kind, object, message)), lower(?4)) \
+        AND time >= ?5 AND (?6 = '' OR time <= ?6) AND instr(?7, severity) ORDER BY seq DESC LIMIT ?3";
     EVENT_EXISTS = "SELECT 1 FROM events WHERE kind = ? AND object = ? AND message = ? LIMIT 1";
     EVENTS_LAST = "SELECT MAX(seq) FROM events";
 
@@ -729,6 +735,17 @@ statements! {
     TARGET = "SELECT target FROM targets WHERE name = ?";
     SET_TARGET = "INSERT INTO targets VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET target = excluded.target";
     DELETE_TARGET = "DELETE FROM targets WHERE name = ?";
+
+    SET_CLASS_CEILING = "UPDATE classes SET ceiling = ?, revision = ? WHERE name = ?";
+    SET_TENANT_CEILING = "UPDATE tenants SET ceiling = ?, revision = ? WHERE name = ?";
+    REVISE_TENANT_VOLUMES = "UPDATE volumes SET revision = ? WHERE tenant = ?";
+    TOUCH_TENANT_USERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT owner FROM volumes WHERE tenant = ?2 \
+        UNION SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.tenant = ?2)";
+
+    WEBHOOKS = "SELECT spec, outbox, revision FROM webhooks ORDER BY name";
+    INSERT_WEBHOOK = "INSERT INTO webhooks VALUES (?, ?, ?, ?)";
+    SET_OUTBOX = "UPDATE webhooks SET outbox = ?, revision = ? WHERE name = ?";
+    DELETE_WEBHOOK = "DELETE FROM webhooks WHERE name = ?";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";
     COUNT_REPLICAS = "SELECT COUNT(*) FROM replicas";

@@ -5,6 +5,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
+use crate::command::RateLimits;
 use crate::query::{Loading, Result, integer, json};
 
 /// A tenant's quotas and allowed pools.
@@ -32,6 +33,8 @@ pub struct StoredTenantSpec {
 pub struct Tenant {
     /// The tenant's quotas and allowed pools.
     pub spec: StoredTenantSpec,
+    /// The I/O ceiling for each of its volumes.
+    pub ceiling: RateLimits,
     /// Number of volumes.
     pub volumes: u64,
     /// Total size of the volumes in bytes, regardless of their replica count. A pending resize counts with
@@ -57,6 +60,7 @@ impl FromRow<'_, SqliteRow> for Tenant {
                 max_volumes: row.try_get("most_volumes")?,
                 max_snapshots: row.try_get("most_snapshots")?,
             },
+            ceiling: json(row, "ceiling")?,
             volumes: row.try_get("volumes")?,
             bytes: row.try_get("bytes")?,
             nodes: row.try_get("nodes")?,

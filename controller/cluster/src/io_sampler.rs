@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_catalogue::load;
+use stor_decisions::status;
 use tokio::time::MissedTickBehavior;
 
 use crate::cluster::{Cluster, ClusterError, now};
@@ -34,5 +35,13 @@ async fn sample(cluster: &Cluster, meter: &mut Meter) -> Result<(), ClusterError
     let ids: BTreeSet<String> = active.keys().map(|(volume, _)| volume.to_string()).collect();
     let rows = load::volumes(view.rows(), &Vec::from_iter(ids)).await?;
     cluster.io_history().push(time, active, &rows, &view.observations);
+    if cluster.io_history().day.is_due() {
+        let pools = load::pools(view.rows()).await?;
+        let pools: Vec<_> = pools
+            .iter()
+            .map(|row| status::pool(row, &view.observations))
+            .collect();
+        cluster.io_history().day.record(jiff::Timestamp::now(), &pools);
+    }
     Ok(())
 }

@@ -20,3 +20,4 @@ pub mod schedule;
 pub mod status;
 pub mod target;
 pub mod wait_clock;
+pub mod webhook;

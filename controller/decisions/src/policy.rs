@@ -40,6 +40,8 @@ pub struct Timeouts {
     /// How long one node must use a healthy volume before data locality moves a replica there. It outlasts short
     /// jobs and restart loops.
     pub locality_delay: Duration,
+    /// How long a change of the health checks must last before webhooks report it. It outlasts a restart.
+    pub webhook_delay: Duration,
 }
 
 impl Default for Timeouts {
@@ -49,6 +51,7 @@ impl Default for Timeouts {
             resync_backoff: Duration::from_secs(10),
             transfer_lease: Duration::from_secs(90),
             locality_delay: Duration::from_mins(5),
+            webhook_delay: Duration::from_secs(30),
         }
     }
 }
@@ -65,6 +68,7 @@ impl Timeouts {
                 "resync-backoff" => &mut timeouts.resync_backoff,
                 "transfer-lease" => &mut timeouts.transfer_lease,
                 "locality-delay" => &mut timeouts.locality_delay,
+                "webhook-delay" => &mut timeouts.webhook_delay,
                 _ => return None,
             };
             *timeout = Duration::from_secs(seconds.parse::<NonZeroU16>().ok()?.get().into());

@@ -38,6 +38,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         rolling_back: false,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
+        ceiling: RateLimits::default(),
         timeouts: ClassTimeouts::default(),
         locality: false,
         pinned_class: None,

@@ -285,8 +285,10 @@ impl From<Box<Problem>> for Error {
             .map(|one| format!("{}: {}", one.node, one.reason))
             .collect();
         error.entry.details = lines.join("\n");
-        if problem.status == 503 {
-            error.status = StatusCode::SERVICE_UNAVAILABLE;
+        match problem.status {
+            413 => error.status = StatusCode::PAYLOAD_TOO_LARGE,
+            503 => error.status = StatusCode::SERVICE_UNAVAILABLE,
+            _ => {}
         }
         error
     }
@@ -367,6 +369,12 @@ pub(crate) fn remove_nulls(value: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn oversized_body_is_a_client_error() {
+        let problem = stor_rest::in_process::problem(413, String::new());
+        assert_eq!(Error::from(problem).status, 413);
+    }
 
     #[test]
     fn return_codes_equal_those_of_linstor() {

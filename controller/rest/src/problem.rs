@@ -150,6 +150,7 @@ impl Failure {
             | Kind::Controller
             | Kind::Remote
             | Kind::Target
+            | Kind::Webhook
             | Kind::Mirror
             | Kind::Backup
             | Kind::Token => {
@@ -374,6 +375,7 @@ impl From<Rejected> for Failure {
                 }
                 Kind::Node
                 | Kind::Remote
+                | Kind::Webhook
                 | Kind::BackupJob
                 | Kind::Transfer
                 | Kind::Tenant
@@ -411,7 +413,10 @@ impl From<Rejected> for Failure {
                     Kind::Remote => {
                         "delete its schedules and mirrors, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
                     }
-                    Kind::Class
+                    Kind::Class => {
+                        format!("an administrator can remove it: storctl class set {name} --max-iops 0 --max-bandwidth 0")
+                    }
+                    Kind::Webhook
                     | Kind::Backup
                     | Kind::Annotation
                     | Kind::Network

@@ -188,7 +188,9 @@ async fn random_requests_cause_no_server_errors() {
             create(&format!("annotations/{kind}/{name}"), json!({ "value": {} })).await;
         }
     }
+    let receiver = crate::webhooks::Receiver::start().await;
     for name in ["default", "0", "db1"] {
+        create("webhooks", json!(receiver.spec(name))).await;
         create("tenants", json!({ "name": name })).await;
         create("tokens", json!({ "name": name, "role": "viewer" })).await;
     }

@@ -59,6 +59,10 @@ fn unreleased() -> Vec<Action> {
             expect: None,
             force: false,
         })),
+        Action::DeleteTenant(tenant) => Some(Action::DeleteWebhook {
+            name: tenant.name,
+            expect: None,
+        }),
         _ => None,
     };
     actions(SECOND_RELEASE).into_iter().filter_map(derive).collect()

@@ -40,6 +40,7 @@ fn serve_in_process(controller: &Controller) -> SocketAddr {
     let listener = stor_rest::listen(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let server = ApiListener {
+        certificate: None,
         app: axum::Router::new().fallback(identify),
         trust: cluster.credentials.trust.clone(),
         allow_plaintext: false,

@@ -228,3 +228,54 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
         controller.running.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_of_a_tenant_covers_only_its_volumes() {
+    let (_root, mut controllers) = cluster(1).await;
+    let mut satellites = storage(&controllers, 2).await;
+    let (token, _node_a) = tenant_isolation::populate_tenant(&controllers, "alpha").await;
+    let (_, _node_b) = tenant_isolation::populate_tenant(&controllers, "beta").await;
+    let alpha = bearer(controllers[0].url(), &token);
+    let empty = bearer(
+        controllers[0].url(),
+        &tenant_token(&controllers, "empty", 1, GIB).await,
+    );
+    let foreign = VolumeSpec {
+        tenant: Some("beta".into()),
+        ..sized("gift", GIB)
+    };
+    let error = empty.create_volume(&foreign).await.unwrap_err().to_string();
+    assert!(error.contains("for another tenant"), "{error}");
+
+    drop(satellites.pop());
+    let announces_rebuild = async |client: &Client| {
+        let work = client.status().await.unwrap().work;
+        work.iter()
+            .any(|line| line.starts_with("node s2: unless it returns"))
+    };
+    until("the rebuild is announced", async || {
+        announces_rebuild(&controllers[0].client()).await
+    })
+    .await;
+    assert!(!announces_rebuild(&alpha).await);
+    drop(satellites);
+    until("both volumes have a check", async || {
+        let all = format!("{:?}", controllers[0].client().status().await.unwrap().checks);
+        all.contains("volume/volume-alpha") && all.contains("volume/volume-beta")
+    })
+    .await;
+    let status = alpha.status().await.unwrap();
+    assert_ne!(status.health, Health::Ok);
+    assert_eq!(status.volumes.values().sum::<u64>(), 1);
+    assert!(
+        status
+            .checks
+            .iter()
+            .all(|check| check.objects == ["volume/volume-alpha"])
+    );
+    assert!(status.controllers.is_empty() && status.pools.is_empty() && status.nodes.storage == 0);
+    assert!(!format!("{status:?}").contains("beta"), "{status:?}");
+    let status = empty.status().await.unwrap();
+    assert_eq!((status.health, status.volumes.len()), (Health::Ok, 0));
+    controllers.remove(0).running.stop().await;
+}

@@ -39,7 +39,8 @@ pub use engine::{
 };
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
 pub use format::{
-    AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, Rekey, VolumeDetails, VolumeRequest,
+    AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, PlacementRules, Rekey, VolumeDetails,
+    VolumeRequest,
 };
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};

@@ -10,6 +10,7 @@ mod audit;
 mod backup_job;
 mod backup_request;
 mod ca_rotation;
+mod ceiling;
 mod checksums;
 mod class_change;
 mod clones;
@@ -59,6 +60,7 @@ mod volume;
 mod volume_delete;
 mod volume_format;
 mod volume_settings;
+mod webhook;
 
 pub use recovery::is_newer_view;
 
@@ -398,6 +400,11 @@ impl Apply<'_> {
             Action::SetRateLimits(args) => {
                 Box::pin(self.set_rate_limits(&args.name, args.expect, args.limits))
             }
+            Action::SetTenantCeiling(args) => Box::pin(self.set_ceiling(Kind::Tenant, args)),
+            Action::SetClassCeiling(args) => Box::pin(self.set_ceiling(Kind::Class, args)),
+            Action::CreateWebhook(spec) => Box::pin(self.create_webhook(spec)),
+            Action::AdvanceWebhook(args) => Box::pin(self.advance_webhook(args)),
+            Action::DeleteWebhook { name, expect } => Box::pin(self.delete_webhook(name, *expect)),
             Action::MarkInitialized(args) => {
                 Box::pin(self.mark_initialized(args.volume, args.expect, &args.caller))
             }

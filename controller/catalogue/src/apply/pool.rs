@@ -305,6 +305,11 @@ impl Apply<'_> {
             return Err(Rejected::NotFound { object }.into());
         };
         expect_revision(&object, expect, class.revision)?;
+        // An operator may delete a class, but not lift a ceiling.
+        if class.ceiling.is_limited() {
+            let by = "it has an I/O ceiling".to_owned();
+            return Err(Rejected::InUse { object, by }.into());
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }

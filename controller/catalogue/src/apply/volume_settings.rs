@@ -160,7 +160,7 @@ impl Apply<'_> {
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
-        if new.spec.timeouts != volume.timeouts {
+        if new.spec.timeouts != volume.timeouts || new.ceiling.is_limited() || volume.ceiling.is_limited() {
             for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
                 self.touch(node).await?;
             }
@@ -218,7 +218,7 @@ impl Apply<'_> {
     }
 }
 
-fn describe_limits(limits: RateLimits) -> String {
+pub(super) fn describe_limits(limits: RateLimits) -> String {
     let requests = limits.requests.map(|limit| format!("{limit} requests"));
     let bytes = limits.bytes.map(stor_api::size::format);
     let limit: Vec<String> = requests.into_iter().chain(bytes).collect();

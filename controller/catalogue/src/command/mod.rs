@@ -20,6 +20,7 @@ use super::tenant::StoredTenantSpec;
 use crate::annotation::AnnotationWrite;
 use crate::api_token::NewApiToken;
 use crate::ca::CaRotation;
+use crate::webhook::{AdvanceWebhook, StoredWebhookSpec};
 
 mod access;
 mod annotation;
@@ -89,8 +90,8 @@ pub use volume::{
     StoredVolumeSpec, VolumeFormat,
 };
 pub use volume_settings::{
-    CancelResize, ChangeVolumeClass, GrowVolume, ProtectVolume, RekeyVolume, ResizeVolume, SetMinInSync,
-    SetRateLimits, SetReplicaCount, SetVolumeProperties,
+    CancelResize, ChangeVolumeClass, GrowVolume, ProtectVolume, RekeyVolume, ResizeVolume, SetCeiling,
+    SetMinInSync, SetRateLimits, SetReplicaCount, SetVolumeProperties,
 };
 
 /// The client on whose behalf a command is proposed.
@@ -395,6 +396,21 @@ pub enum Action {
     /// Sets a volume's I/O rate limits.
     #[serde(rename = "limit-volume")]
     SetRateLimits(SetRateLimits),
+    /// Sets the I/O ceiling for each volume of a tenant.
+    SetTenantCeiling(SetCeiling),
+    /// Sets the I/O ceiling for each volume of a class.
+    SetClassCeiling(SetCeiling),
+    /// Creates a webhook.
+    CreateWebhook(StoredWebhookSpec),
+    /// Replaces the outbox of a webhook.
+    AdvanceWebhook(AdvanceWebhook),
+    /// Deletes a webhook and its undelivered message.
+    DeleteWebhook {
+        /// Webhook name.
+        name: String,
+        /// The expected revision.
+        expect: Option<u64>,
+    },
     /// Marks a volume as initialized, because its owner reports that a workload uses it.
     #[serde(rename = "use-volume")]
     MarkInitialized(MarkInitialized),

@@ -1,6 +1,7 @@
 //! Command types for volumes and classes.
 
 use serde::{Deserialize, Serialize};
+use stor_api::objects::Limits;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, VolumeId};
 
 #[cfg(doc)]
@@ -13,6 +14,42 @@ pub struct RateLimits {
     pub requests: Option<u64>,
     /// Maximum number of bytes read and written per second.
     pub bytes: Option<u64>,
+}
+
+impl RateLimits {
+    /// Whether any rate is limited.
+    pub fn is_limited(self) -> bool {
+        self != Self::default()
+    }
+
+    /// The lower limit for each rate.
+    #[must_use]
+    pub fn lowest(self, other: Self) -> Self {
+        Self {
+            requests: self.requests.into_iter().chain(other.requests).min(),
+            bytes: self.bytes.into_iter().chain(other.bytes).min(),
+        }
+    }
+}
+
+impl From<Limits> for RateLimits {
+    fn from(limits: Limits) -> Self {
+        // SQLite's integers are signed.
+        let stored = |limit: u64| (limit > 0).then_some(limit.min(i64::MAX.unsigned_abs()));
+        Self {
+            requests: limits.iops.and_then(stored),
+            bytes: limits.bytes_per_second.and_then(stored),
+        }
+    }
+}
+
+impl From<RateLimits> for Limits {
+    fn from(limits: RateLimits) -> Self {
+        Self {
+            iops: limits.requests,
+            bytes_per_second: limits.bytes,
+        }
+    }
 }
 
 /// How long the engines of a class wait for a replica, in milliseconds. `None` selects the default.

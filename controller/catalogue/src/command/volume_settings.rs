@@ -123,3 +123,14 @@ pub struct RekeyVolume {
     /// The new wrapped key.
     pub new: String,
 }
+
+/// The arguments of [`Action::SetTenantCeiling`] and [`Action::SetClassCeiling`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetCeiling {
+    /// Name of the tenant or class.
+    pub name: String,
+    /// The expected revision.
+    pub expect: Option<u64>,
+    /// The new ceiling.
+    pub ceiling: RateLimits,
+}

@@ -128,6 +128,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 timeouts: json(row, "timeouts")?,
                 locality: row.try_get("locality")?,
             },
+            ceiling: json(row, "ceiling")?,
             volumes: row.try_get("volumes")?,
             revision: row.try_get("revision")?,
         })
@@ -213,6 +214,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             },
             timeouts: json(row, "timeouts")?,
             locality: row.try_get("locality")?,
+            ceiling: RateLimits::lowest(json(row, "class_ceiling")?, json(row, "tenant_ceiling")?),
             limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,

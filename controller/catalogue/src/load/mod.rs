@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::{Row, SqliteConnection};
+use stor_api::objects::Severity;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use uuid::Uuid;
 
@@ -12,6 +13,7 @@ use super::row::{
 };
 use super::sql;
 use crate::feature_version::NEWEST;
+use crate::log_filter::LogFilter;
 
 pub mod changes;
 mod decode;
@@ -419,7 +421,15 @@ pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec
 
 /// Loads up to `limit` events with sequence numbers above `after`, oldest first.
 pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<Event>> {
-    events_of(conn, "", false, after, limit)
+    events_of(
+        conn,
+        "",
+        Severity::Info,
+        LogFilter::default(),
+        false,
+        after,
+        limit,
+    )
 }
 
 /// Loads the events of `object`, or of all objects if it is empty. The list continues after the sequence number
@@ -427,6 +437,8 @@ pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_
 pub fn events_of<'a>(
     conn: &'a mut SqliteConnection,
     object: &'a str,
+    min_severity: Severity,
+    filter: LogFilter<'a>,
     newest_first: bool,
     after: u64,
     limit: u64,
@@ -441,6 +453,14 @@ pub fn events_of<'a>(
             .bind(bound)
             .bind(object)
             .bind(integer(limit))
+            .bind(filter.text)
+            .bind(filter.since)
+            .bind(filter.until)
+            .bind(match min_severity {
+                Severity::Info => "info warning error",
+                Severity::Warning => "warning error",
+                Severity::Error => "error",
+            })
             .fetch_all(conn),
     )
 }

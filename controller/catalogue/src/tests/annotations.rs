@@ -102,7 +102,9 @@ async fn annotation_write_is_a_compare_and_set() {
     assert_eq!(run_as(&mut c, None, change).await, Ok(Outcome::Changed));
     let second = get(&mut c, Volume, "v1").await.unwrap();
     assert_eq!((second.revision, second.created), (c.index, first.created));
-    let log = audit::audit(&mut c.conn, 0, 9).await.unwrap();
+    let log = audit::audit(&mut c.conn, log_filter::LogFilter::default(), false, 0, 9)
+        .await
+        .unwrap();
     assert_eq!(log[0].change, "set-annotation volume/v1");
     assert!(!format!("{log:?}").contains("private"));
     assert!(is_conflict(c.run(set(Volume, "v1", "z", first.revision)).await));

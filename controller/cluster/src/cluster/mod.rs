@@ -29,12 +29,14 @@ pub use triage::Triage;
 pub(crate) use triage::ids;
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use sqlx::{Sqlite, SqliteConnection, Transaction};
+use stor_api::objects::WebhookDelivery;
 use stor_attach_token::Signer;
 use stor_catalogue::audit::Summary;
 use stor_catalogue::command::By;
@@ -97,6 +99,7 @@ pub struct Cluster {
     pub(crate) removals: removals::Removals,
     pub(crate) user_detaches: user_detaches::UserDetaches,
     io_history: Mutex<IoHistory>,
+    webhook_deliveries: Mutex<BTreeMap<String, WebhookDelivery>>,
     volume_index: triage::SharedIndex,
     /// A feature version that the cluster has reached. It never falls, so most proposals need not read it.
     known_feature_version: AtomicU32,
@@ -197,6 +200,7 @@ impl Cluster {
             removals: removals::Removals::default(),
             user_detaches: user_detaches::UserDetaches::default(),
             io_history: Mutex::default(),
+            webhook_deliveries: Mutex::default(),
             volume_index: triage::SharedIndex::default(),
             known_feature_version: AtomicU32::new(0),
             leading: Mutex::default(),
@@ -323,6 +327,7 @@ impl Cluster {
     pub fn begin_leading(&self) {
         let term = self.raft.leadership().borrow().term;
         self.observed.clear();
+        self.webhook_deliveries().clear();
         *self.leading() = Some((term, Instant::now()));
     }
 
@@ -359,6 +364,13 @@ impl Cluster {
     /// Locks the recent I/O rates, which only the leader has.
     pub(crate) fn io_history(&self) -> MutexGuard<'_, IoHistory> {
         self.io_history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the latest attempt for each webhook, which only the leader has.
+    pub fn webhook_deliveries(&self) -> MutexGuard<'_, BTreeMap<String, WebhookDelivery>> {
+        self.webhook_deliveries
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn leading(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {

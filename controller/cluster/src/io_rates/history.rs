@@ -8,6 +8,7 @@ use stor_catalogue::row;
 use stor_decisions::observed::Observations;
 use stor_replication::ids::VolumeId;
 
+use super::day::Day;
 use super::meter::ActiveEngines;
 use super::rates::Rates;
 
@@ -23,6 +24,8 @@ pub(crate) struct IoHistory {
     pub(super) volumes: HashMap<VolumeId, VecDeque<Rates>>,
     /// The newest sample of each attachment.
     current: ActiveEngines,
+    /// The coarser history of the whole cluster.
+    pub(crate) day: Day,
 }
 
 /// Returns the nodes on which users have attached a volume.
@@ -77,6 +80,7 @@ impl IoHistory {
                 self.current.insert(key, rates);
             }
         }
+        self.day.add(self.current.values().copied());
         self.volumes
             .retain(|_, samples| !samples.iter().all(|rates| rates.is_idle()));
     }

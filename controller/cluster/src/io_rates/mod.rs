@@ -1,6 +1,7 @@
 //! Live I/O rates, computed from the counters that engines report. The leader keeps a few minutes of them in
-//! memory for `storctl top` and the web console. Long-term history is left to Prometheus.
+//! memory for `storctl top` and the web console, and a day of the totals. The rest is left to Prometheus.
 
+mod day;
 mod history;
 mod meter;
 mod rates;

@@ -43,6 +43,17 @@ impl Rates {
         self.read.requests + self.write.requests
     }
 
+    pub(super) fn divided_by(mut self, count: f32) -> Self {
+        for direction in [&mut self.read, &mut self.write] {
+            direction.requests /= count;
+            direction.bytes /= count;
+            direction.timed_requests /= count;
+            direction.latency_us /= count;
+        }
+        self.errors /= count;
+        self
+    }
+
     pub(super) fn is_idle(self) -> bool {
         self == Self::default()
     }

@@ -365,6 +365,7 @@ pub(super) async fn place_for(
     if let Some(owner) = &source.backup.tenant {
         stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
     }
+    super::ceiling::check_class(&mut view, source.class.as_deref(), spec.class.as_deref()).await?;
     if let (None, Some(class)) = (&spec.class, &source.class) {
         stored.class = load::class(view.rows(), class).await?.map(|_| class.clone());
     }

@@ -26,6 +26,7 @@ pub(super) async fn change_class(
         let (evidence, _turn) = guard(ctx, name, &[]).await?;
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
+        super::ceiling::check_class(&mut view, volume.spec.class.as_deref(), Some(class)).await?;
         let found = load::class(view.rows(), class).await?;
         let rules = found
             .ok_or_else(|| OperationError::not_found(Kind::Class, class))?

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stor_api::objects::IoReport;
+use stor_api::objects::{ClusterHistory, IoReport, Pool};
 use stor_catalogue::load::{self, VolumeFilter};
 
 use super::Result;
@@ -34,4 +34,19 @@ pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result
     let whole_cluster = volume.is_none() && ctx.tenant().is_none();
     let history = ctx.cluster().io_history();
     Ok(history.report(&rows, whole_cluster, |node| visible.contains(node), limit))
+}
+
+/// Reports the last 24 hours of the whole cluster.
+pub async fn history(ctx: &Context) -> Result<ClusterHistory> {
+    // Only the current leader has the history.
+    ctx.read_view().await?;
+    Ok(ctx.cluster().io_history().day.report())
+}
+
+/// Seconds until a pool is full at its recent growth rate.
+pub fn full_in_seconds(ctx: &Context, pool: &Pool) -> Option<u64> {
+    ctx.cluster()
+        .io_history()
+        .day
+        .full_in_seconds(pool, jiff::Timestamp::now())
 }

@@ -7,6 +7,7 @@
 pub mod accept_rollback;
 pub mod attach;
 pub mod backup;
+pub mod ceiling;
 pub mod checksums;
 mod class_change;
 pub mod class_timeouts;
@@ -35,6 +36,7 @@ pub mod transport;
 pub mod volume_create;
 pub mod volume_format;
 pub mod volume_update;
+pub mod webhook;
 
 use futures_util::future::BoxFuture;
 use stor_api::objects::Plan;

@@ -131,12 +131,17 @@ async fn draft(
         format: VolumeFormat::default(),
         checksums: false,
     };
-    let restore = unplaced(new, row);
+    let mut restore = unplaced(new, row);
     let copies = ready_copies(row);
     if copies.is_empty() || load::volume_named(view.rows(), &spec.name).await?.is_some() {
         // Applying the command decides whether an existing volume matches the request, and reports why no
         // snapshot replica is ready.
         return Ok(restore);
+    }
+    if row.tenant.is_some() {
+        let source = load::volume(view.rows(), row.volume).await?;
+        let source = source.and_then(|volume| volume.spec.class);
+        restore.new.spec.class = super::ceiling::class_of_copy(view, source, spec.class.clone()).await?;
     }
     let class = class_of(view, &restore.new.spec).await?;
     let mut placement_spec = placement::placement_spec(&restore.new.spec, class.as_ref());

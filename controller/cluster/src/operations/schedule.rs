@@ -6,6 +6,8 @@ use stor_api::objects::{Schedule, ScheduleState};
 use stor_catalogue::{Loading, schedule};
 use stor_decisions::status;
 
+use crate::cluster::ReadView;
+
 /// Maximum number of failed volumes that a schedule lists.
 const MAX_LISTED_FAILURES: u64 = 20;
 
@@ -22,4 +24,13 @@ pub fn summary<'a>(conn: &'a mut SqliteConnection, row: &'a schedule::Schedule) 
         }
         Ok(summary)
     })
+}
+
+/// Loads all schedules for the health checks.
+pub async fn summaries(view: &mut ReadView) -> sqlx::Result<Vec<Schedule>> {
+    let mut all = Vec::new();
+    for row in schedule::schedules(view.rows()).await? {
+        all.push(summary(view.rows(), &row).await?);
+    }
+    Ok(all)
 }

@@ -39,6 +39,11 @@ pub(super) async fn create_with(
     let checksums = spec.checksums.map(Checksums::is_on);
     let (name, mut validated) = check_spec(spec)?;
     if let Some(tenant) = ctx.tenant() {
+        if validated.tenant.as_deref().is_some_and(|other| other != tenant) {
+            return Err(OperationError::invalid(format!(
+                "tenant {tenant} cannot create a volume for another tenant; omit the tenant"
+            )));
+        }
         validated.tenant = Some(tenant.to_owned());
     }
     let needs = Needs {

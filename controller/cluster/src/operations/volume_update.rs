@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
 use stor_api::objects::{LOCALITY_PROPERTY, Limits, Locality, VolumeChange};
 use stor_api::{name, size};
-use stor_catalogue::command::{
-    self, Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties,
-};
+use stor_catalogue::command::{Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties};
 use stor_catalogue::{Action, load, row};
 use stor_decisions::{drbd_device, placement};
 
@@ -114,14 +112,10 @@ async fn grow_to(
 }
 
 fn set_limits(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
-    let nonzero = |max: Option<u64>| max.filter(|max| *max > 0);
     let action = Action::SetRateLimits(SetRateLimits {
         name: volume.name.clone(),
         expect,
-        limits: command::RateLimits {
-            requests: nonzero(limits.iops),
-            bytes: nonzero(limits.bytes_per_second),
-        },
+        limits: limits.into(),
     });
     (
         action,

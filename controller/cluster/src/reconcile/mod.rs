@@ -35,6 +35,7 @@ mod scans;
 pub(crate) mod schedules;
 pub(crate) mod scrubs;
 mod snapshots;
+pub mod status;
 mod targets;
 mod task;
 #[cfg(test)]
@@ -42,6 +43,7 @@ mod tests;
 mod transfers;
 mod unfinished;
 mod waits;
+mod webhooks;
 
 use std::sync::Arc;
 
@@ -88,6 +90,10 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         vec![Box::new(removals::GuardedRemovals)],
         vec![Box::new(engine_rollout::EngineRollout::new())],
         vec![Box::new(mirrors::Mirrors::default())],
+        // A receiver may hang.
+        vec![Box::new(webhooks::Webhooks::new(
+            cluster.policy.timeouts.webhook_delay,
+        ))],
         // Initiators wait for a failover.
         vec![Box::new(targets::Targets::default())],
     ]

@@ -104,6 +104,7 @@ fn scrub_is_due_month_after_creation_or_last_scrub() {
 #[test]
 fn class_overrides_scrub_interval() {
     let class = |days| Class {
+        ceiling: stor_catalogue::command::RateLimits::default(),
         spec: StoredClassSpec {
             name: "often".into(),
             replicas: 2,

@@ -446,8 +446,8 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
             .unwrap_or_default(),
         silence_timeout_ms: volume.timeouts.silence_ms,
         request_timeout_ms: volume.timeouts.request_ms,
-        max_iops: volume.limits.requests.unwrap_or(0),
-        max_bytes_per_second: volume.limits.bytes.unwrap_or(0),
+        max_iops: volume.effective_limits().requests.unwrap_or(0),
+        max_bytes_per_second: volume.effective_limits().bytes.unwrap_or(0),
         drbd_name: for_user
             .and_then(drbd_device::name)
             .unwrap_or_default()

@@ -55,6 +55,23 @@ pub fn nodes(
     storage().filter_map(evacuated).collect()
 }
 
+/// The offline nodes that will be treated as lost if nothing changes, each with the time.
+pub fn upcoming(
+    rows: &[Node],
+    observed: &Observations,
+    policy: Policy,
+    now: jiff::Timestamp,
+) -> Vec<(String, jiff::Timestamp)> {
+    let start = |one: EvacuatedNode| {
+        let row = rows.iter().find(|row| row.name == one.node)?;
+        let since: jiff::Timestamp = row.offline_since.as_deref()?.parse().ok()?;
+        let at = since.checked_add(policy.replace_after?).ok()?;
+        (row.evacuation.is_none() && at > now).then_some((one.node, at))
+    };
+    let eventually = nodes(rows, observed, policy, true, jiff::Timestamp::MAX);
+    eventually.into_iter().filter_map(start).collect()
+}
+
 /// Whether a node or pool has been unavailable for longer than the policy allows.
 pub(super) fn is_overdue(since: Option<&str>, policy: Policy, now: jiff::Timestamp) -> bool {
     let since = since.and_then(|at| at.parse().ok());

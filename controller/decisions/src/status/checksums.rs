@@ -74,15 +74,14 @@ pub(super) fn work(volume: &Volume, observed: &Observations) -> Option<String> {
 
 pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
     let mut checks: Vec<_> = inputs.pool_rows.iter().filter_map(failing_pool).collect();
-    checks.extend(
-        inputs
-            .rows
-            .iter()
-            .filter_map(|volume| lost_sectors(volume, inputs.observed)),
-    );
-    checks.extend(inputs.rows.iter().filter_map(inherited_mismatch));
+    checks.extend(volume_checks(inputs.rows, inputs.observed));
     checks.extend(inputs.snapshots.iter().filter_map(damaged_snapshot));
     checks
+}
+
+pub(super) fn volume_checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
+    let lost = rows.iter().filter_map(|volume| lost_sectors(volume, observed));
+    lost.chain(rows.iter().filter_map(inherited_mismatch)).collect()
 }
 
 fn lost_sectors(volume: &Volume, observed: &Observations) -> Option<Check> {

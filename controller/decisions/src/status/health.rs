@@ -104,21 +104,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         inputs.rows,
         inputs.observed,
     ));
-    let mut checks = merge_similar(checks);
-    checks.sort_by(|a, b| {
-        b.severity
-            .cmp(&a.severity)
-            .then_with(|| (&a.code, &a.objects).cmp(&(&b.code, &b.objects)))
-    });
-    let health = checks
-        .iter()
-        .map(|check| check.severity)
-        .max()
-        .map_or(Health::Ok, |worst| match worst {
-            Severity::Info => Health::Ok,
-            Severity::Warning => Health::Warn,
-            Severity::Error => Health::Err,
-        });
+    let (health, checks) = rank(checks);
     let rollout = inputs
         .engine_rollout
         .progress()
@@ -143,6 +129,26 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
             )
             .collect(),
     }
+}
+
+/// Merges and sorts the checks, and derives the overall health.
+pub(super) fn rank(checks: Vec<Check>) -> (Health, Vec<Check>) {
+    let mut checks = merge_similar(checks);
+    checks.sort_by(|a, b| {
+        b.severity
+            .cmp(&a.severity)
+            .then_with(|| (&a.code, &a.objects).cmp(&(&b.code, &b.objects)))
+    });
+    let health = checks
+        .iter()
+        .map(|check| check.severity)
+        .max()
+        .map_or(Health::Ok, |worst| match worst {
+            Severity::Info => Health::Ok,
+            Severity::Warning => Health::Warn,
+            Severity::Error => Health::Err,
+        });
+    (health, checks)
 }
 
 /// Maximum number of checks with the same code that are listed separately.
@@ -455,7 +461,7 @@ fn failed_replica_remedy(row: &row::Volume, replica: &Replica, observed: &Observ
     )
 }
 
-fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
+pub(super) fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let object = format!("volume/{}", volume.name);

@@ -19,6 +19,7 @@ mod state_directories;
 mod summary;
 mod targets;
 mod tasks;
+mod tenant;
 #[cfg(test)]
 mod tests;
 mod tombstone;
@@ -33,8 +34,9 @@ pub use mirrors::mirror;
 pub use node::{class, disk_version, disks, event, mounts, node, node_details, orphans, pool};
 pub use schedules::schedule;
 pub use snapshot::snapshot;
-pub use summary::volume_state_name;
+pub use summary::{sum_pools, volume_state_name};
 pub use targets::target;
+pub use tenant::tenant_status;
 pub use tombstone::tombstone;
 pub use volume::{replicas, user_attachments, volume, volume_details, volume_health};
 pub use waits::{is_rolled_back, scan_waits};

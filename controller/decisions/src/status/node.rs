@@ -130,6 +130,7 @@ pub fn class(row: &row::Class) -> ClassDetails {
     class.spec.silence_timeout_ms = spec.timeouts.silence_ms;
     class.spec.request_timeout_ms = spec.timeouts.request_ms;
     class.spec.locality = spec.locality.then_some(Locality::BestEffort);
+    class.ceiling = row.ceiling.into();
     (class.volumes, class.revision) = (row.volumes, row.revision);
     class
 }

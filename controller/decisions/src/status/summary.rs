@@ -29,7 +29,8 @@ pub(super) fn count_nodes(nodes: &[Node]) -> StatusNodes {
     counts
 }
 
-pub(super) fn sum_pools(pools: &[Pool]) -> Vec<StatusPool> {
+/// Sums the pools of each name over their nodes.
+pub fn sum_pools(pools: &[Pool]) -> Vec<StatusPool> {
     let mut sums: BTreeMap<&str, StatusPool> = BTreeMap::new();
     // Several pools, on one node or on several, may share a file system. Count its space only once.
     let mut counted = BTreeSet::new();

@@ -1,8 +1,8 @@
 //! Status of volumes, their replicas and their attachments.
 
 use stor_api::objects::{
-    Attachment, AttachmentRole, AttachmentState, Counters, Limits, Replica, ReplicaState, Scrub, ScrubState,
-    Volume, VolumeDetails, VolumeState,
+    Attachment, AttachmentRole, AttachmentState, Counters, PlacementRules, Replica, ReplicaState, Scrub,
+    ScrubState, Volume, VolumeDetails, VolumeState,
 };
 use stor_catalogue::command::Purpose;
 use stor_catalogue::{row, scrub as row_scrub};
@@ -47,6 +47,12 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
     details.locality = locality::status(row, observed);
     details.checksums = super::checksums::status(row, observed);
     details.retired = row.deletion_deferred;
+    details.effective_limits = row.ceiling.is_limited().then(|| row.effective_limits().into());
+    let rules = details.rules.insert(PlacementRules::default());
+    rules.pool.clone_from(&row.spec.pool);
+    rules.tags.clone_from(&row.spec.tags);
+    rules.spread.clone_from(&row.spec.anti_affinity);
+    rules.together.clone_from(&row.spec.affinity);
     details
 }
 
@@ -77,10 +83,7 @@ pub fn volume(row: &row::Volume, observed: &Observations) -> Volume {
         class: row.spec.class.clone(),
         tenant: row.spec.tenant.clone(),
         properties: row.properties.clone(),
-        limits: Limits {
-            iops: row.limits.requests,
-            bytes_per_second: row.limits.bytes,
-        },
+        limits: row.limits.into(),
         blank: row.unformatted,
         state,
         reason,

@@ -3,9 +3,9 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Locality, Page};
+use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Limits, Locality, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{ChangeClass, DeleteClass, StoredClassSpec};
+use stor_catalogue::command::{ChangeClass, DeleteClass, SetCeiling, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Rejected, load};
 use stor_cluster::cluster::Context;
@@ -167,6 +167,29 @@ pub(super) async fn set(
             .await
             .map_err(Failure::after_change);
     }
+}
+
+/// Replace the I/O ceiling for each volume of a class. It applies to attached volumes immediately.
+#[utoipa::path(post, path = "/api/v1/classes/{class}/ceiling", operation_id = "classes_set_ceiling", tag = "classes",
+    params(("class" = String, Path), MutationOptions), request_body = Limits,
+    responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
+pub(super) async fn set_ceiling(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(ceiling): Body<Limits>,
+) -> HandlerResult {
+    let action = Action::SetClassCeiling(SetCeiling {
+        name: name.clone(),
+        expect,
+        ceiling: ceiling.into(),
+    });
+    let step = format!("change the I/O ceiling of class {name}");
+    change(&ctx, options, action, step, |_| {
+        show_class(&ctx, &name, StatusCode::OK)
+    })
+    .await
 }
 
 /// Delete a class. Its volumes keep their placement, and return to the default timeouts.

@@ -10,6 +10,7 @@ use stor_catalogue::command::{CloneSpec, CloneVolume, NewSnapshot};
 use stor_catalogue::{Action, mirror};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Done;
+use stor_cluster::operations::ceiling::check_class;
 use stor_cluster::operations::lookup::{class_of, require_volume};
 use stor_cluster::operations::restore::{restore, volume_spec};
 use stor_decisions::recovery;
@@ -74,6 +75,7 @@ pub(super) async fn create(
     }
     let wish = volume_spec(&spec, row.row.size, None)?;
     class_of(&mut view, &wish).await?;
+    check_class(&mut view, row.spec.class.as_deref(), wish.class.as_deref()).await?;
     drop(view);
     let snapshot_name = name::of_clone(&spec.name);
     let step = format!("create volume {} as a clone of volume {volume}", spec.name);

@@ -8,38 +8,13 @@ use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::command::RevokeJoinTokens;
 use stor_catalogue::outcome::Kind;
-use stor_cluster::cluster::https;
-use stor_cluster::cluster::{Cluster, Context};
-use stor_raft::{MemberInfo, MembershipError};
+use stor_cluster::cluster::Context;
+use stor_cluster::reconcile::status::controllers;
+use stor_raft::MembershipError;
 
 use crate::extract::{ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, no_content, paginate, plan};
-
-/// Returns the controllers as the leader sees them, sorted by name.
-pub(crate) fn controllers(cluster: &Cluster) -> Vec<Controller> {
-    let applied = *cluster.raft.applied().borrow();
-    let show = |member: MemberInfo| Controller {
-        name: member.peer.name.clone(),
-        id: member.peer.id,
-        api_address: https(&member.peer.api_address),
-        peer_address: https(&member.peer.peer_address),
-        role: match (member.leader, member.voter) {
-            (true, _) => ControllerRole::Leader,
-            (false, true) => ControllerRole::Follower,
-            (false, false) => ControllerRole::Learner,
-        },
-        online: member.leader || member.reachable == Some(true),
-        lag: if member.leader {
-            Some(0)
-        } else {
-            member.matched.map(|at| applied.saturating_sub(at))
-        },
-    };
-    let mut controllers: Vec<Controller> = cluster.raft.members().into_iter().map(show).collect();
-    controllers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-    controllers
-}
 
 /// List controllers.
 #[utoipa::path(get, path = "/api/v1/controllers", operation_id = "controllers_list", tag = "controllers", params(ListParams),

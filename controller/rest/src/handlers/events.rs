@@ -1,15 +1,17 @@
 //! Handler for the event log.
 
+use axum::http::Uri;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Event, Page};
+use stor_api::objects::{Event, Page, Severity};
 use stor_api::problem::Problem;
 use stor_catalogue::load;
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
 
-use crate::extract::Params;
+use super::log_filter::LogParams;
+use crate::extract;
 use crate::response::HandlerResult;
 
 /// Page size if the request has no `limit`.
@@ -36,21 +38,24 @@ pub(super) struct EventParams {
     #[serde(default)]
     #[param(required = false)]
     object: String,
+    /// Return only the events of at least this severity.
+    severity: Option<Severity>,
 }
 
 /// List events, oldest first. `?watch=1` streams new events (server-sent events). The newest 10,000 events
 /// are kept.
-#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(EventParams),
+#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(EventParams, LogParams),
     responses((status = 200, body = Page<Event>), (status = "default", body = Problem)))]
-pub(super) async fn events(
-    Extension(ctx): Extension<Context>,
-    Params(query): Params<EventParams>,
-) -> HandlerResult {
+pub(super) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
+    let (log, rest) = LogParams::split(&uri)?;
+    let query: EventParams = extract::query(&rest)?;
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let mut view = ctx.read_view().await?;
     let rows = load::events_of(
         view.rows(),
         &query.object,
+        query.severity.unwrap_or(Severity::Info),
+        log.filter(),
         query.newest_first,
         query.after,
         limit + 1,

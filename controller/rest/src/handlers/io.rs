@@ -1,14 +1,14 @@
-//! Handler for live I/O rates.
+//! Handlers for live I/O rates and the history of the cluster.
 
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::IoReport;
+use stor_api::objects::{ClusterHistory, IoReport};
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::io;
 
-use crate::extract::Params;
+use crate::extract::{NoParams, Params};
 use crate::response::HandlerResult;
 
 /// Number of volumes and of nodes if the request has no `limit`.
@@ -36,4 +36,11 @@ pub(super) async fn get(
 ) -> HandlerResult {
     let limit = usize::try_from(query.limit.unwrap_or(DEFAULT_LIMIT)).unwrap_or(usize::MAX);
     Ok(Json(io::report(&ctx, query.volume.as_deref(), limit).await?).into_response())
+}
+
+/// Get the I/O and the pool usage of the last 24 hours.
+#[utoipa::path(get, path = "/api/v1/history", operation_id = "controllers_history", tag = "cluster",
+    responses((status = 200, body = ClusterHistory), (status = "default", body = Problem)))]
+pub(super) async fn history(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    Ok(Json(io::history(&ctx).await?).into_response())
 }

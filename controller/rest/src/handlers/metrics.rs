@@ -10,8 +10,9 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::schedule;
+use stor_cluster::reconcile::status::summarize;
 
-use super::status::summarize;
 use crate::extract::{NoParams, Params};
 use crate::metrics::{cluster, volumes};
 use crate::problem::Failure;
@@ -53,7 +54,7 @@ async fn public_page(proxy: &LeaderProxy) -> Result<String, Failure> {
     if is_leader && let Ok(view) = cluster.read_view().await {
         let mut triage = cluster.triage(view).await?;
         let (status, volumes) = summarize(cluster, &mut triage).await?;
-        let schedules = super::schedules::summaries(&mut triage.view).await?;
+        let schedules = schedule::summaries(&mut triage.view).await?;
         text.push_str(&cluster::of_leader(triage.view, &status, &volumes, &schedules).await?);
     }
     Ok(text)

@@ -12,6 +12,7 @@ mod engines;
 mod events;
 mod io;
 mod join_tokens;
+mod log_filter;
 pub(crate) mod login;
 mod metrics;
 mod mirrors;
@@ -52,6 +53,7 @@ mod volume_protection;
 mod volume_rekey;
 mod volume_update;
 mod volumes;
+mod webhooks;
 
 use std::sync::Arc;
 
@@ -96,6 +98,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(classes::create), Operator, NoTenants)
         .route(routes!(classes::get), Viewer, OwnObjects)
         .route(routes!(classes::set), Operator, NoTenants)
+        .route(routes!(classes::set_ceiling), Admin, NoTenants)
         .route(routes!(classes::delete), Operator, NoTenants)
         .route(routes!(volumes::list), Viewer, OwnObjects)
         .route(routes!(volumes::create), Operator, OwnObjects)
@@ -197,6 +200,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(tenants::create), Admin, NoTenants)
         .route(routes!(tenants::get), Viewer, OwnObjects)
         .route(routes!(tenants::set), Admin, NoTenants)
+        .route(routes!(tenants::set_ceiling), Admin, NoTenants)
         .route(routes!(tenants::delete), Admin, NoTenants)
         .route(routes!(tenants::join_token), Admin, NoTenants)
         .route(routes!(oidc::get), Admin, NoTenants)
@@ -214,7 +218,12 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(routes!(annotations::get), Viewer, OwnObjects)
         .route(routes!(annotations::set), Operator, OwnObjects)
         .route(routes!(annotations::delete), Operator, OwnObjects)
-        .route(routes!(status::status), Viewer, NoTenants)
+        .route(routes!(status::status), Viewer, OwnObjects)
+        .route(routes!(io::history), Viewer, NoTenants)
+        .route(routes!(webhooks::list), Admin, NoTenants)
+        .route(routes!(webhooks::create), Admin, NoTenants)
+        .route(routes!(webhooks::send_test), Admin, NoTenants)
+        .route(routes!(webhooks::delete), Admin, NoTenants)
         .route(routes!(status::differences), Viewer, NoTenants)
         .route(routes!(events::events), Viewer, NoTenants)
 }

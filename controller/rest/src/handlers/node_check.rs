@@ -40,6 +40,6 @@ pub(super) async fn ok_to_stop(
     PathParams(name): PathParams<String>,
     _: Params<NoParams>,
 ) -> HandlerResult {
-    let controllers = super::controllers::controllers(ctx.cluster());
+    let controllers = stor_cluster::reconcile::status::controllers(ctx.cluster());
     Ok(Json(node_stop::check(&ctx, &name, controllers).await?).into_response())
 }

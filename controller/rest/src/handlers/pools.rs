@@ -9,6 +9,7 @@ use stor_catalogue::command::{ChangePool, ClearPoolErrors, DeletePool, PoolKind,
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::io;
 use stor_decisions::status;
 
 use super::pool_backing;
@@ -37,15 +38,15 @@ pub(super) async fn list(
     let mut pools: Vec<PoolDetails> = rows
         .iter()
         .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.spec.node))
-        .map(|row| to_api(row, &nodes, &view))
+        .map(|row| to_api(&ctx, row, &nodes, &view))
         .collect();
     pools.sort_by_key(key);
     Ok(paginate(pools, &list, key))
 }
 
 /// Builds the API object for a pool. Tenants see neither its backing storage nor its provisioned bytes,
-/// replica count and errors.
-fn to_api(row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> PoolDetails {
+/// replica count, growth and errors.
+fn to_api(ctx: &Context, row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> PoolDetails {
     let mut details = PoolDetails::from(status::pool(row, &view.observations));
     let pool = &mut details.pool;
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
@@ -60,6 +61,7 @@ fn to_api(row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> PoolDetails 
         pool.devices.clear();
         (pool.promised_bytes, pool.replicas) = (0, 0);
     } else {
+        details.full_in_seconds = io::full_in_seconds(ctx, pool);
         (details.checksum_errors, details.checksum_repairs) = (row.errors.errors, row.errors.repairs);
         details.last_checksum_error.clone_from(&row.errors.last);
     }
@@ -101,7 +103,7 @@ pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: Sta
     Ok(object(
         status,
         row.revision,
-        &to_api(&row, node_row.as_slice(), &view),
+        &to_api(ctx, &row, node_row.as_slice(), &view),
     ))
 }
 

@@ -22,15 +22,6 @@ use crate::extract::{
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page};
 
-/// Loads all schedules for the health checks.
-pub(super) async fn summaries(view: &mut ReadView) -> Result<Vec<Schedule>, Failure> {
-    let mut all = Vec::new();
-    for row in schedule::schedules(view.rows()).await? {
-        all.push(summary(view.rows(), &row).await?);
-    }
-    Ok(all)
-}
-
 async fn to_api(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
     let mut item = summary(view.rows(), row).await?;
     item.volumes = volumes(view, &row.name, &row.spec.target).await?.len() as u64;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::Extension;
 use axum::Json;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
@@ -18,7 +18,8 @@ use stor_catalogue::source_network::Network;
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, Params, PathParams};
+use super::log_filter::LogParams;
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, Params, PathParams, query};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, no_content, page};
 
@@ -168,12 +169,11 @@ pub(super) async fn delete(
 }
 
 /// List the entries of the audit log, oldest first.
-#[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(ListParams),
+#[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(ListParams, LogParams),
     responses((status = 200, body = Page<Audited>), (status = "default", body = Problem)))]
-pub(super) async fn audit(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn audit(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
+    let (log, rest) = LogParams::split(&uri)?;
+    let list: ListParams = query(&rest)?;
     let after = match list.after.as_str() {
         "" => 0,
         text => text
@@ -181,11 +181,14 @@ pub(super) async fn audit(
             .map_err(|_| Failure::invalid("after: expected the sequence number of an entry"))?,
     };
     let mut view = ctx.read_view().await?;
-    let rows = if list.newest_first {
-        audit::newest(view.rows(), after, list.limit() + 1).await?
-    } else {
-        audit::audit(view.rows(), after, list.limit() + 1).await?
-    };
+    let rows = audit::audit(
+        view.rows(),
+        log.filter(),
+        list.newest_first,
+        after,
+        list.limit() + 1,
+    )
+    .await?;
     let to_entry = |row: audit::AuditEntry| Audited {
         seq: row.seq,
         time: row.time,

@@ -161,6 +161,27 @@ pub struct VolumeDetails {
     /// ceiling applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effective_limits: Option<Limits>,
+    /// The placement rules that were given for the volume itself. An older controller omits them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<PlacementRules>,
+}
+
+/// The placement rules of a volume, without those of its class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlacementRules {
+    /// Pool in which replicas are placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Tags that a pool must have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// A node property whose value must differ for every replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spread: Option<String>,
+    /// A node property whose value must be the same for all replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub together: Option<String>,
 }
 
 impl VolumeDetails {
@@ -186,6 +207,7 @@ impl VolumeDetails {
             standby: false,
             restore_incomplete: false,
             effective_limits: None,
+            rules: None,
         }
     }
 

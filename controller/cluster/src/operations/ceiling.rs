@@ -1,0 +1,39 @@
+//! The rule that keeps a tenant's data under the I/O ceiling of its class.
+
+use stor_catalogue::load;
+
+use super::{Explanation, OperationError, Result};
+use crate::cluster::ReadView;
+
+/// Refuses a tenant's request to move or copy a volume from class `source` to a class with a higher ceiling.
+pub async fn check_class(view: &mut ReadView, source: Option<&str>, wanted: Option<&str>) -> Result<()> {
+    let (Some(_), Some(source), Some(wanted)) = (view.tenant(), source, wanted) else {
+        return Ok(());
+    };
+    let old = load::class(view.rows(), source).await?;
+    let new = load::class(view.rows(), wanted).await?;
+    match old.zip(new) {
+        Some((old, new)) if new.ceiling.lowest(old.ceiling) != new.ceiling => {
+            Err(OperationError::Malformed(Explanation::boxed(
+                format!("class {wanted} would lift the I/O ceiling of class {source}"),
+                "",
+                format!("use class {source}, or ask the administrator to change the class"),
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The class for a copy of a tenant's volume: the requested one, or else that of the source if it has a ceiling.
+pub(super) async fn class_of_copy(
+    view: &mut ReadView,
+    source: Option<String>,
+    wanted: Option<String>,
+) -> Result<Option<String>> {
+    check_class(view, source.as_deref(), wanted.as_deref()).await?;
+    let (Some(name), None) = (&source, &wanted) else {
+        return Ok(wanted);
+    };
+    let class = load::class(view.rows(), name).await?;
+    Ok(source.filter(|_| class.is_some_and(|class| class.ceiling.is_limited())))
+}

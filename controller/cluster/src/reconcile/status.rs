@@ -1,0 +1,123 @@
+//! The status of the cluster, for the API and for webhooks. It includes what the leader's tasks plan to do.
+
+use futures_util::future::BoxFuture;
+use stor_api::objects::{Controller, ControllerRole, Status, Volume};
+use stor_catalogue::command::EvacuationMode;
+use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::{backup, snapshot};
+use stor_decisions::placement::evacuation;
+use stor_decisions::status;
+use stor_raft::MemberInfo;
+
+use crate::cluster::{Cluster, Triage, https};
+use crate::operations::{OperationError, engine_rollout, mirror, schedule, target};
+use crate::security::ca_rotation;
+
+/// Builds the status of the whole cluster. Also returns the volumes that may need attention.
+pub fn summarize<'a>(
+    cluster: &'a Cluster,
+    triage: &'a mut Triage,
+) -> BoxFuture<'a, Result<(Status, Vec<Volume>), OperationError>> {
+    Box::pin(async move {
+        let view = &mut triage.view;
+        let cluster_id = load::cluster_id(view.rows())
+            .await?
+            .map(|id| id.to_string())
+            .unwrap_or_default();
+        let nodes = load::nodes(view.rows()).await?;
+        let pools = load::pools(view.rows()).await?;
+        let timeline = load::timeline(view.rows()).await?;
+        let rows = if timeline.as_ref().is_some_and(|timeline| timeline.in_recovery) {
+            // During a recovery, every served replica without a row is reported as unknown.
+            load::volumes_matching(view.rows(), VolumeFilter::All).await?
+        } else {
+            load::volumes(view.rows(), &triage.notable).await?
+        };
+        let tombstones = load::tombstones(view.rows(), None).await?;
+        let snapshots =
+            snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
+        let schedules = schedule::summaries(view).await?;
+        let mirrors = mirror::summaries(view).await?;
+        let targets = target::summaries(view).await?;
+        let damaged_backups = backup::damaged(view.rows(), None).await?;
+        let leaving = nodes.iter().filter_map(|node| {
+            let lost = node.evacuation? == EvacuationMode::Lost;
+            let node = node.name.clone();
+            Some(evacuation::EvacuatedNode { node, lost })
+        });
+        let leaving: Vec<_> = leaving.collect();
+        let failures = super::failures(cluster, view).await?;
+        let evacuation_steps = super::plan_evacuation(view, &leaving, &failures).await?;
+        let ca_progress = ca_rotation::progress(cluster, view).await?;
+        let engine_rollout = engine_rollout::summary(view).await?;
+        let observed = &view.observations;
+        let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, observed)).collect();
+        let mut status = status::status(status::StatusInputs {
+            cluster_id,
+            controllers: controllers(cluster),
+            nodes: &nodes
+                .iter()
+                .map(|row| status::node(row, observed))
+                .collect::<Vec<_>>(),
+            pools: &pools
+                .iter()
+                .map(|row| status::pool(row, observed))
+                .collect::<Vec<_>>(),
+            pool_rows: &pools,
+            rows: &rows,
+            quiet_volumes: triage.volumes.saturating_sub(rows.len() as u64),
+            volumes: &volumes,
+            tombstones: &tombstones
+                .iter()
+                .map(|row| status::tombstone(row, observed))
+                .collect::<Vec<_>>(),
+            snapshots: &snapshots,
+            schedules: &schedules,
+            targets: &targets,
+            mirrors: &mirrors,
+            damaged_backups: &damaged_backups,
+            observed,
+            node_rows: &nodes,
+            evacuation: &evacuation_steps,
+            timeline,
+            ca_rotation: Some(&ca_progress),
+            engine_rollout,
+        });
+        for (node, at) in evacuation::upcoming(&nodes, observed, cluster.policy, jiff::Timestamp::now()) {
+            if pools
+                .iter()
+                .any(|pool| pool.spec.node == node && pool.replicas > 0)
+            {
+                status.work.push(format!(
+                    "node {node}: unless it returns, the rebuild of its replicas starts at {at:.0}"
+                ));
+            }
+        }
+        Ok((status, volumes))
+    })
+}
+
+/// Returns the controllers as the leader sees them, sorted by name.
+pub fn controllers(cluster: &Cluster) -> Vec<Controller> {
+    let applied = *cluster.raft.applied().borrow();
+    let show = |member: MemberInfo| Controller {
+        name: member.peer.name.clone(),
+        id: member.peer.id,
+        api_address: https(&member.peer.api_address),
+        peer_address: https(&member.peer.peer_address),
+        role: match (member.leader, member.voter) {
+            (true, _) => ControllerRole::Leader,
+            (false, true) => ControllerRole::Follower,
+            (false, false) => ControllerRole::Learner,
+        },
+        online: member.leader || member.reachable == Some(true),
+        lag: if member.leader {
+            Some(0)
+        } else {
+            member.matched.map(|at| applied.saturating_sub(at))
+        },
+    };
+    let mut controllers: Vec<Controller> = cluster.raft.members().into_iter().map(show).collect();
+    controllers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    controllers
+}
