@@ -8,6 +8,7 @@ mod certificate;
 mod checksums;
 mod clients;
 mod console;
+mod declarative;
 mod encryption;
 mod faults;
 mod guards;
