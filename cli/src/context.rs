@@ -55,6 +55,25 @@ impl Context {
         self.handle_dry_run_all(std::slice::from_ref(request)).await
     }
 
+    /// Sends `calls` in order and returns the last response. Several calls are checked first, so that a refusal
+    /// changes nothing. With `--dry-run`, prints their plan and returns `None`.
+    pub(crate) async fn send_all<R: Clone>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
+        let (mut steps, placement) = (Vec::new(), Vec::new());
+        if self.dry_run || calls.len() > 1 {
+            for call in &calls {
+                steps.extend(self.client.send(call.clone().dry_run()).await?.steps);
+            }
+        }
+        if self.dry_run {
+            return self.out.plan(&Plan { steps, placement }).map(|()| None);
+        }
+        let mut response = None;
+        for call in calls {
+            response = Some(self.client.send(call).await?);
+        }
+        Ok(response)
+    }
+
     /// Unless `--yes` was given, makes a dry run and asks whether to perform its steps.
     pub(crate) async fn confirm_plan(
         &self,

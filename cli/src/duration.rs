@@ -25,13 +25,20 @@ pub(crate) fn short_time(time: &str) -> String {
 pub(crate) fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
     let then = time.parse::<jiff::Timestamp>().ok()?;
     let seconds = now.as_second().saturating_sub(then.as_second());
-    Some(match seconds {
-        i64::MIN..=0 => "now".to_owned(),
-        1..=119 => format!("{seconds} s ago"),
-        120..=7199 => format!("{} min ago", seconds / 60),
-        7200..=172_799 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
+    Some(match u64::try_from(seconds) {
+        Ok(0) | Err(_) => "now".to_owned(),
+        Ok(seconds) => format!("{} ago", rounded(seconds)),
     })
+}
+
+/// Formats a number of seconds in one unit, as in `3 h`.
+pub(crate) fn rounded(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7199 => format!("{} min", seconds / 60),
+        7200..=172_799 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
 }
 
 /// Formats a timestamp with its age, as in `2026-01-01 00:00:00Z (3 s ago)`.

@@ -118,8 +118,8 @@ impl From<Error> for Failure {
                 Self::new(exit, "cannot verify the TLS certificate of any controller")
                     .detail(tried(list))
                     .help(
-                        "use a token issued by this cluster (--token-file), or pass its CA certificate \
-                         with --ca-file",
+                        "use a token issued by this cluster (--token-file), or pass the CA that signed the \
+                         controller's certificate with --ca-file",
                     )
             }
             Error::Unreachable { tried: list } => Self::new(exit, "cannot reach any controller")

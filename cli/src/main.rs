@@ -10,6 +10,7 @@ use clap::FromArgMatches as _;
 
 mod args;
 mod batch;
+mod ceiling;
 mod commands;
 mod connection;
 mod context;
@@ -26,8 +27,9 @@ mod wait;
 mod watch;
 
 use args::{Cli, ClusterNoun, Invocation, Noun};
+use commands::status::check;
 use context::Context;
-use error::Failure;
+use error::{Exit, Failure};
 use output::Output;
 
 fn main() -> ExitCode {
@@ -40,6 +42,7 @@ fn main() -> ExitCode {
     if invocation.cli.global.no_color {
         anstream::ColorChoice::Never.write_global();
     }
+    let is_check = matches!(&invocation.cli.noun, Noun::Cluster(noun) if matches!(**noun, ClusterNoun::Status { check: true }));
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -47,21 +50,28 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            return Failure::failed(format!("cannot start the async runtime: {error}")).report(format);
+            let failure = Failure::failed(format!("cannot start the async runtime: {error}"));
+            return if is_check {
+                check::unknown(&failure)
+            } else {
+                failure.report(format)
+            };
         }
     };
-    let result = runtime.block_on(run(invocation));
+    let result = if is_check {
+        Ok(runtime.block_on(check::run(&invocation.cli.global)))
+    } else {
+        runtime.block_on(run(invocation)).map(|()| ExitCode::SUCCESS)
+    };
     // A thread may be blocked in a system call on an unresponsive device. Exit without waiting for it.
     runtime.shutdown_background();
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(format),
-    }
+    result.unwrap_or_else(|failure| failure.report(format))
 }
 
 async fn run(invocation: Invocation) -> Result<(), Failure> {
     let Cli { global, noun } = invocation.cli;
-    let out = Output::new(global.output).with_selection(invocation.selection);
+    let mut out = Output::new(global.output).with_selection(invocation.selection);
+    out.may_be_missing = invocation.may_be_missing;
     let noun = match noun {
         Noun::Completion { shell } => return commands::completion::print(shell),
         Noun::Quickstart(args) => return Box::pin(quickstart::run(&args, &global)).await,
@@ -69,7 +79,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Join(args) => return Box::pin(setup::join(&global, out, &args)).await,
         Noun::Login(args) => return commands::login::login(&global, &out, args).await,
         Noun::Logout => return commands::login::logout(&global, &out).await,
-        Noun::Context { verb } => return commands::login::run(&global, &out, verb),
+        Noun::Context { verb } => return out.ignore_missing(commands::login::run(&global, &out, verb)),
         Noun::SupportBundle(args) => {
             return Box::pin(commands::support_bundle::run(&global, &out, args)).await;
         }
@@ -87,9 +97,15 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
             noun => noun,
         },
     };
-    let context = Context::new(&global, out)?;
+    let context = Context::new(&global, out).map_err(|mut failure| {
+        // For `diff`, the exit status 1 means that there are differences.
+        if matches!(noun, ClusterNoun::Diff(_)) && failure.exit == Exit::Failed {
+            failure.exit = Exit::Usage;
+        }
+        failure
+    })?;
     let Some(matches) = invocation.watched else {
-        return run_on_cluster(&context, noun).await;
+        return context.out.ignore_missing(run_on_cluster(&context, noun).await);
     };
     watch::run(&context, async |context| {
         let noun =
@@ -102,7 +118,12 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
 async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Failure> {
     match noun {
         ClusterNoun::Console => commands::login::console_link(context).await,
-        ClusterNoun::Status => commands::status::run(context).await,
+        ClusterNoun::Status { .. } => commands::status::run(context).await,
+        ClusterNoun::Wait(args) => Box::pin(commands::wait::run(context, args)).await,
+        ClusterNoun::Dump => Box::pin(commands::declarative::dump(context)).await,
+        ClusterNoun::Diff(files) => Box::pin(commands::declarative::diff(context, &files)).await,
+        ClusterNoun::Apply(files) => Box::pin(commands::declarative::apply(context, &files)).await,
+        ClusterNoun::Webhook { verb } => Box::pin(commands::webhook::run(context, verb)).await,
         ClusterNoun::Top(args) => Box::pin(commands::top::run(context, &args)).await,
         ClusterNoun::Node { verb } => Box::pin(commands::node::run(context, verb)).await,
         ClusterNoun::Disk { verb } => commands::disk::run(context, verb).await,
@@ -119,7 +140,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Engine { verb } => Box::pin(commands::engine::run(context, verb)).await,
         ClusterNoun::Rebalance(args) => Box::pin(commands::rebalance::run(context, args)).await,
         ClusterNoun::Controller { verb } => Box::pin(commands::controller::run(context, verb)).await,
-        ClusterNoun::Tenant { verb } => commands::tenant::run(context, verb).await,
+        ClusterNoun::Tenant { verb } => Box::pin(commands::tenant::run(context, verb)).await,
         ClusterNoun::Token { verb } => commands::token::run(context, verb).await,
         ClusterNoun::Oidc { verb } => commands::login::oidc::run(context, verb).await,
         ClusterNoun::Session { verb } => commands::login::session::run(context, verb).await,

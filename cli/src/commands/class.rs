@@ -10,6 +10,7 @@ use stor_api::objects::{
     DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS, Locality,
 };
 
+use crate::ceiling::limits;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
@@ -246,6 +247,7 @@ fn describe(class: &Class) -> String {
             "Request timeout",
             seconds(spec.request_timeout_ms.unwrap_or(DEFAULT_REQUEST_TIMEOUT_MS)),
         )
+        .optional("I/O ceiling", &limits(class.ceiling).unwrap_or_default())
         .field("Volumes", class.volumes.to_string());
     fields.render()
 }

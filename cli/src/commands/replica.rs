@@ -166,8 +166,12 @@ async fn find(client: &Client, name: &str, selector: &ReplicaSelector) -> Result
                 .iter()
                 .map(|replica| format!("{} (id {})", replica.node, replica.id))
                 .collect();
+            let replica = match &selector.node {
+                Some(node) => format!("{name}/{node}"),
+                None => format!("{} of volume {name}", selector.id.unwrap_or_default()),
+            };
             Err(
-                Failure::new(Exit::NotFound, format!("replica not found in volume {name}"))
+                Failure::new(Exit::NotFound, format!("replica {replica} not found"))
                     .detail(format!("the volume has replicas on {}", locations.join(", "))),
             )
         }

@@ -1,6 +1,8 @@
 //! `storctl status`: a one-screen cluster summary, modelled on `ceph -s`. Health comes first, and each failed
 //! check is shown with its remedy.
 
+pub(crate) mod check;
+
 use stor_api::objects::{Check, ControllerRole, Health, Severity, Status};
 use stor_api::size;
 use stor_input::text::printable;
@@ -33,18 +35,12 @@ fn render(status: &Status) -> String {
         health_check(&mut text, check);
     }
 
-    section(&mut text, "services");
-    line(&mut text, "controllers", &controllers(status));
-    let nodes = &status.nodes;
-    line(&mut text, "storage", &online(nodes.storage_online, nodes.storage));
-    line(
-        &mut text,
-        "diskless",
-        &online(nodes.diskless_online, nodes.diskless),
-    );
+    if !is_of_tenant(status) {
+        services(&mut text, status);
+    }
 
     section(&mut text, "data");
-    if status.pools.is_empty() {
+    if status.pools.is_empty() && !is_of_tenant(status) {
         line(
             &mut text,
             "pools",
@@ -77,6 +73,19 @@ fn render(status: &Status) -> String {
         }
     }
     text
+}
+
+/// A tenant's status covers only its volumes.
+fn is_of_tenant(status: &Status) -> bool {
+    status.controllers.is_empty()
+}
+
+fn services(text: &mut String, status: &Status) {
+    section(text, "services");
+    line(text, "controllers", &controllers(status));
+    let nodes = &status.nodes;
+    line(text, "storage", &online(nodes.storage_online, nodes.storage));
+    line(text, "diskless", &online(nodes.diskless_online, nodes.diskless));
 }
 
 fn count(number: u64, thing: &str) -> String {

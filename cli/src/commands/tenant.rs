@@ -3,10 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use stor_api::calls;
 use stor_api::client::{Filter, Wish};
-use stor_api::objects::{Tenant, TenantChange, TenantSpec, TokenRole, TokenSpec};
+use stor_api::objects::{Tenant, TenantChange, TenantDetails, TenantSpec, TokenRole, TokenSpec};
 use stor_api::size;
 
+use crate::ceiling::{CeilingArgs, limits};
 use crate::commands::completion;
 use crate::commands::token;
 use crate::context::Context;
@@ -65,8 +67,8 @@ pub(crate) enum TenantVerb {
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change the quotas or allowed pools of a tenant; existing volumes and snapshots are not affected
-    #[command(group = clap::ArgGroup::new("what").args(["pool", "all_pools", "quota", "volumes", "snapshots"]).required(true).multiple(true))]
+    /// Change the quotas, allowed pools or I/O ceiling of a tenant; only the ceiling affects existing volumes
+    #[command(group = clap::ArgGroup::new("change").args(["pool", "all_pools", "quota", "volumes", "snapshots"]).required(true).multiple(true))]
     Set {
         /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
@@ -86,6 +88,8 @@ pub(crate) enum TenantVerb {
         /// Maximum number of snapshots; 0 means no limit
         #[arg(long, value_name = "N")]
         snapshots: Option<u64>,
+        #[command(flatten)]
+        ceiling: CeilingArgs,
     },
     /// Delete a tenant that has no volumes, snapshots or nodes, and revoke its tokens
     Delete {
@@ -151,6 +155,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 quota_volumes: volumes,
                 quota_snapshots: snapshots,
             };
+            note_missing_pools(context, &spec.pools).await;
             if kubernetes {
                 return kubernetes::print_values(context, &spec.name, Some(&spec), secret_file.as_deref())
                     .await;
@@ -162,7 +167,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         }
         TenantVerb::List => context
             .out
-            .list(client.tenants().await?, "no tenants found", table),
+            .list(client.tenants_details().await?, "no tenants found", table),
         TenantVerb::Describe { name } => describe(context, &name).await,
         TenantVerb::Set {
             name,
@@ -171,6 +176,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             quota,
             volumes,
             snapshots,
+            ceiling,
         } => {
             let change = TenantChange {
                 pools: (all_pools || !pool.is_empty()).then_some(pool),
@@ -178,17 +184,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 quota_volumes: volumes,
                 quota_snapshots: snapshots,
             };
-            let request = Wish::ChangeTenant {
-                name: &name,
-                change: &change,
-            };
-            if context.handle_dry_run(&request).await? {
-                return Ok(());
-            }
-            let tenant = client.change_tenant(&name, &change).await?;
-            context
-                .out
-                .object(&tenant, |tenant| format!("tenant {} updated\n", tenant.name))
+            set(context, &name, &change, ceiling).await
         }
         TenantVerb::Delete { names } => {
             context
@@ -229,6 +225,43 @@ async fn create(context: &Context, spec: &TenantSpec, existing: Option<Existing>
     })
 }
 
+async fn set(
+    context: &Context,
+    name: &str,
+    change: &TenantChange,
+    ceiling: CeilingArgs,
+) -> Result<(), Failure> {
+    let ceiling = ceiling.applied_to(context.client.tenant_details(name).await?.ceiling);
+    note_missing_pools(context, change.pools.as_deref().unwrap_or_default()).await;
+    let mut requests = Vec::new();
+    if *change != TenantChange::default() {
+        requests.push(calls::change_tenant(name, change).returning::<TenantDetails>());
+    }
+    requests.extend(ceiling.map(|ceiling| calls::set_tenant_ceiling(name, &ceiling)));
+    let Some(tenant) = context.send_all(requests).await? else {
+        return Ok(());
+    };
+    context
+        .out
+        .object(&tenant, |_| format!("tenant {name} updated\n"))
+}
+
+/// A pool may be created after its tenant, so an unknown name is not an error.
+async fn note_missing_pools(context: &Context, names: &[String]) {
+    if !names.is_empty()
+        && let Ok(pools) = context.client.pools().await
+    {
+        for name in names
+            .iter()
+            .filter(|name| pools.iter().all(|pool| pool.name != **name))
+        {
+            context.out.remark(&format!(
+                "pool {name} does not exist yet; see `storctl pool list`"
+            ));
+        }
+    }
+}
+
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
     let client = &context.client;
     if context.handle_dry_run(&Wish::DeleteTenant { name }).await? {
@@ -261,7 +294,7 @@ async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn table(tenants: &[Tenant]) -> Table {
+fn table(tenants: &[TenantDetails]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::right("VOLUMES"),
@@ -269,6 +302,7 @@ fn table(tenants: &[Tenant]) -> Table {
         Column::right("SNAPSHOTS"),
         Column::right("NODES"),
         Column::left("POOLS"),
+        Column::optional("I/O CEILING"),
     ]);
     for tenant in tenants {
         let [volumes, size, snapshots] = usage(tenant);
@@ -279,6 +313,7 @@ fn table(tenants: &[Tenant]) -> Table {
             snapshots.into(),
             tenant.nodes.to_string().into(),
             pools(tenant).into(),
+            limits(tenant.ceiling).unwrap_or_default().into(),
         ]);
     }
     table
@@ -308,7 +343,7 @@ fn pools(tenant: &Tenant) -> String {
 }
 
 async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
-    let tenant = context.client.tenant(name).await?;
+    let tenant = context.client.tenant_details(name).await?;
     let (mut nodes, mut volumes) = (Vec::new(), Vec::new());
     // JSON and YAML contain only the tenant.
     if !matches!(context.out.format, Format::Json | Format::Yaml) {
@@ -330,13 +365,14 @@ async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 /// Renders a tenant with the names of its nodes, and the names and sizes of its volumes.
-fn details(tenant: &Tenant, nodes: &[String], volumes: &[(String, u64)]) -> String {
+fn details(tenant: &TenantDetails, nodes: &[String], volumes: &[(String, u64)]) -> String {
     let [volume_count, size, snapshots] = usage(tenant);
     let mut fields = Fields::default();
     fields
         .field("Name", tenant.name.as_str())
         .field("Created", crate::duration::short_time(&tenant.created))
         .field("Pools", pools(tenant))
+        .optional("I/O ceiling", &limits(tenant.ceiling).unwrap_or_default())
         .field("Volumes", volume_count)
         .field("Size", size)
         .field("Snapshots", snapshots)
@@ -377,6 +413,7 @@ mod tests {
             created: "2026-01-01T00:00:00.000Z".into(),
             revision: 7,
         };
+        let tenant = TenantDetails::new(tenant, stor_api::objects::Limits::default());
         let text = details(&tenant, &["k1".into(), "k2".into()], &[("db1".into(), 1 << 30)]);
         insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());
     }

@@ -2,9 +2,12 @@
 //! both.
 
 mod failure;
+pub(crate) mod field;
 pub(crate) mod image_file;
+pub(crate) mod missing;
 pub(crate) mod progress;
 pub(super) mod selection;
+mod sort;
 pub(super) mod table;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -28,7 +31,7 @@ const MAX_PREVIEW_STEPS: usize = 20;
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Done<'a> {
     /// The object type, such as `volume` or `node`.
-    pub(crate) kind: &'static str,
+    pub(crate) kind: &'a str,
     /// The object name.
     pub(crate) name: &'a str,
     /// The node, if the name alone is ambiguous.
@@ -42,7 +45,7 @@ pub(crate) struct Done<'a> {
 }
 
 impl<'a> Done<'a> {
-    pub(crate) fn new(kind: &'static str, name: &'a str, result: &'static str) -> Self {
+    pub(crate) fn new(kind: &'a str, name: &'a str, result: &'static str) -> Self {
         Self {
             kind,
             name,
@@ -79,6 +82,8 @@ pub(crate) enum Format {
 pub(crate) struct Output {
     pub(crate) format: Format,
     pub(crate) selection: Selection,
+    /// With `--ignore-not-found`: the kind of object that the command deletes.
+    pub(crate) may_be_missing: Option<String>,
     /// Collects the results instead of printing them.
     capture: Option<Arc<Mutex<Vec<String>>>>,
 }
@@ -88,6 +93,7 @@ impl Output {
         Self {
             format,
             selection: Selection::default(),
+            may_be_missing: None,
             capture: None,
         }
     }
@@ -142,9 +148,20 @@ impl Output {
         &self,
         mut items: Vec<T>,
         empty_message: &str,
-        table: impl FnOnce(&[T]) -> Table,
+        table: impl Fn(&[T]) -> Table,
     ) -> Result<(), Failure> {
         items.retain(|item| self.selection.matches(item));
+        if !self.selection.sort_by.is_empty() {
+            let objects = serde_json::to_value(&items).unwrap_or_default();
+            let objects = objects.as_array().map(Vec::as_slice).unwrap_or_default();
+            let order = sort::order(&self.selection.sort_by, objects, &table(&items))?;
+            let mut unsorted: Vec<_> = items.drain(..).map(Some).collect();
+            items.extend(
+                order
+                    .into_iter()
+                    .filter_map(|index| unsorted.get_mut(index)?.take()),
+            );
+        }
         if self.format == Format::Table && items.is_empty() {
             let message = if self.selection.filters() {
                 "nothing matches the filters"
@@ -219,7 +236,7 @@ impl Output {
 }
 
 /// The names of an object or of the items of a page, as other commands accept them. Returns `None` for objects
-/// that have no name, such as events and plans, and for a new token, whose secret cannot be shown later.
+/// that have no name, such as events and plans, and for a new token or webhook, whose secret is shown once.
 fn names(object: &Value) -> Option<String> {
     if let Some(items) = object.get("items").and_then(Value::as_array) {
         let mut lines: Vec<String> = items.iter().map(names).collect::<Option<_>>()?;
@@ -229,7 +246,7 @@ fn names(object: &Value) -> Option<String> {
         return Some(lines.concat());
     }
     let field = |name: &str| object.get(name).and_then(Value::as_str);
-    if field("token").is_some() {
+    if field("token").or(field("secret")).is_some() {
         return None;
     }
     // A backup job has the names of its backup too, but commands take its ID.

@@ -1,4 +1,4 @@
-//! Options that every `list` command has: filters, property selectors and `--no-headers`.
+//! Options that every `list` command has: filters, property selectors, `--sort-by` and `--no-headers`.
 //!
 //! They work on the JSON form of the objects, so a list command needs no code for them.
 
@@ -119,12 +119,13 @@ fn since(text: &str) -> Result<Timestamp, String> {
         .ok_or_else(|| "write a duration such as 2h, or a time such as 2026-01-31T08:00".to_owned())
 }
 
-/// Which objects a list shows, and whether its table has a header.
+/// Which objects a list shows, in which order, and whether its table has a header.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     fields: Vec<(&'static str, Vec<String>)>,
     requirements: Vec<Requirement>,
     since: Option<Timestamp>,
+    pub(super) sort_by: Vec<String>,
     pub(super) no_headers: bool,
 }
 
@@ -147,6 +148,14 @@ impl Selection {
             let help = "Show only entries newer than a duration (2h) or a UTC time (2026-01-31T08:00)";
             list = list.arg(option("since").value_name("TIME").value_parser(since).help(help));
         }
+        let help = "Sort by columns or JSON fields; a leading - reverses the order, as in state,-size";
+        let sort_by = repeatable("sort-by").value_name("KEY").allow_hyphen_values(true);
+        // A stream has no end, so it cannot be sorted.
+        list = list.arg(
+            sort_by
+                .conflicts_with_all((noun == "event").then_some("follow"))
+                .help(help),
+        );
         list.arg(
             option("no-headers")
                 .action(ArgAction::SetTrue)
@@ -173,6 +182,7 @@ impl Selection {
             fields,
             requirements: values(list, "selector"),
             since: values(list, "since").pop(),
+            sort_by: values(list, "sort-by"),
             no_headers: list.get_flag("no-headers"),
         }
     }
@@ -202,15 +212,8 @@ impl Selection {
 }
 
 fn has_value(value: &Value, path: &str, allowed: &[String]) -> bool {
-    let (field, rest) = path.split_once('.').unwrap_or((path, ""));
-    match value {
-        Value::Array(items) => items.iter().any(|item| has_value(item, path, allowed)),
-        Value::Object(fields) => fields
-            .get(field)
-            .is_some_and(|inner| has_value(inner, rest, allowed)),
-        Value::String(text) => allowed.contains(text),
-        Value::Null | Value::Bool(_) | Value::Number(_) => false,
-    }
+    let mut found = super::field::values(value, path).into_iter();
+    found.any(|one| matches!(one, Value::String(text) if allowed.contains(text)))
 }
 
 #[cfg(test)]
@@ -220,7 +223,12 @@ mod tests {
     use super::*;
 
     fn selection(noun: &str, line: &str) -> Result<Selection, clap::Error> {
-        let list = Selection::add_options(noun, Command::new("list").no_binary_name(true));
+        let list = Selection::add_options(
+            noun,
+            Command::new("list")
+                .arg(Arg::new("follow").long("follow"))
+                .no_binary_name(true),
+        );
         Ok(Selection::from_matches(
             noun,
             &list.try_get_matches_from(line.split(' '))?,

@@ -140,6 +140,15 @@ impl Table {
         self.rows.push(escaped.into());
     }
 
+    pub(super) fn titles(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().map(|column| column.title)
+    }
+
+    pub(super) fn text(&self, row: usize, column: usize) -> &str {
+        let cell = self.rows.get(row).and_then(|cells| cells.get(column));
+        cell.map_or("", |cell| cell.text.as_str())
+    }
+
     /// Renders the table, with a newline after every line. If it is wider than `width`, the last column,
     /// which holds the long texts, is wrapped, or is moved below its row if too little space remains. Other
     /// columns and single words such as paths are never broken.

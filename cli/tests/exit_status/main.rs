@@ -8,6 +8,7 @@
 )]
 
 mod protection;
+mod scripts;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -295,10 +295,12 @@ async fn delete(context: &Context, backups: &[Name], location: &Location) -> Res
     // One question for all names: Ctrl-C no longer ends a prompt once `interruptible` has caught the signal.
     if !context.yes && !context.dry_run {
         for backup in backups {
-            context
-                .client
-                .describe_backup(location.of(&remote, backup))
-                .await?;
+            let lookup = context.client.describe_backup(location.of(&remote, backup)).await;
+            if let Err(failure) = lookup.map_err(Failure::from)
+                && context.out.ignored(&failure).is_none()
+            {
+                return Err(failure);
+            }
         }
         let names: Vec<String> = backups.iter().map(Name::to_string).collect();
         let question = format!(

@@ -2,9 +2,11 @@
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
+use stor_api::calls;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Checksums, ClassChange, ClassDetails as Class, ClassRequest, ClassSpec, Locality};
 
+use crate::ceiling::CeilingArgs;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
@@ -58,6 +60,8 @@ pub(crate) struct SetArgs {
     /// for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     request_timeout: Option<Timeout>,
+    #[command(flatten)]
+    ceiling: CeilingArgs,
 }
 
 /// A timeout in milliseconds. `None` selects the default.
@@ -109,14 +113,17 @@ impl SetArgs {
 
 pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
     let (name, change) = (&args.name, args.change());
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_class_change(name, &change).await?);
+    let before = context.client.class_details(name).await?;
+    let ceiling = args.ceiling.applied_to(before.ceiling);
+    let mut requests = Vec::new();
+    if change != ClassChange::default() {
+        requests.push(calls::change_class(name, &change));
     }
-    let before = context.client.class_details(name).await?.spec;
-    let class = context.client.change_class(name, &change).await?;
-    let result = if class.spec == before {
+    requests.extend(ceiling.map(|ceiling| calls::set_class_ceiling(name, &ceiling)));
+    let Some(class) = context.send_all(requests).await? else {
+        return Ok(());
+    };
+    let result = if class.spec == before.spec && class.ceiling == before.ceiling {
         "unchanged"
     } else {
         "updated"
@@ -124,7 +131,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     context
         .out
         .object(&class, |_| format!("class {name} {result}\n"))?;
-    for remark in effects_on_volumes(&before, &class) {
+    for remark in effects_on_volumes(&before.spec, &class) {
         context.out.remark(&remark);
     }
     Ok(())

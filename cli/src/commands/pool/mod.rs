@@ -14,6 +14,7 @@ use stor_api::size;
 
 use crate::commands::completion;
 use crate::context::Context;
+use crate::duration::rounded;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, confirm};
@@ -401,6 +402,7 @@ fn table(pools: &[PoolDetails]) -> Table {
         Column::left("STATE"),
         Column::right("CAPACITY"),
         Column::right("FREE"),
+        Column::optional("FULL IN"),
         Column::right("PROVISIONED"),
         Column::right("REPLICAS"),
         Column::optional("SNAPSHOTS"),
@@ -417,6 +419,7 @@ fn table(pools: &[PoolDetails]) -> Table {
             state(pool.state),
             reported(pool, pool.capacity_bytes).into(),
             reported(pool, pool.free_bytes).into(),
+            pool.full_in_seconds.map(rounded).unwrap_or_default().into(),
             size::format(pool.promised_bytes).into(),
             pool.replicas.to_string().into(),
             pool.snapshots.clone().into(),
@@ -489,6 +492,7 @@ fn describe(pool: &PoolDetails) -> String {
         .optional("Disks", &pool.devices.join(" "))
         .field("Capacity", reported(pool, pool.capacity_bytes))
         .field("Free", reported(pool, pool.free_bytes))
+        .optional("Full in", &pool.full_in_seconds.map(rounded).unwrap_or_default())
         .optional("Metadata", &metadata(pool))
         .field("Provisioned", provisioned)
         .optional("Snapshots", snapshots)

@@ -122,7 +122,7 @@ fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
 }
 
 /// The URL of `--proxy`, or the one in `--proxy-file`.
-pub(super) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Option<String>, Failure> {
+pub(crate) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Option<String>, Failure> {
     let Some(path) = file else {
         return Ok(url.map(str::to_owned));
     };
@@ -134,7 +134,7 @@ pub(super) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Optio
 }
 
 /// Reads the certificates of a PEM file. Anything else in it, such as a private key, is left out.
-pub(super) fn read_certificates(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read_certificates(path: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
     let bytes = File::open(path)

@@ -9,6 +9,7 @@ use stor_api::objects::{
 use stor_api::size;
 
 use super::protection;
+use crate::ceiling::limits;
 use crate::duration::seconds;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::width;
@@ -189,7 +190,11 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
         .field("Min in sync", volume.min_in_sync.to_string())
         .field(
             "Rate limits",
-            super::set::limits(volume.limits).unwrap_or_else(|| "none".to_owned()),
+            limits(volume.limits).unwrap_or_else(|| "none".to_owned()),
+        )
+        .optional(
+            "Effective limits",
+            &volume.effective_limits.and_then(limits).unwrap_or_default(),
         )
         .field("Epoch", format!("{} (number of attaches)", volume.epoch))
         .field(

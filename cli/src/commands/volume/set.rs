@@ -9,15 +9,13 @@ use stor_api::objects::{
 use stor_api::size;
 
 use super::{replica_count, volume_and_replicas};
+use crate::ceiling::{MIN_PLAUSIBLE_BANDWIDTH, limits};
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::note;
 use crate::parse;
 use crate::wait::{self, PollResult};
-
-/// A bandwidth limit below this many bytes per second is probably missing its unit.
-const MIN_PLAUSIBLE_BANDWIDTH: u64 = 64 << 10;
 
 /// Arguments of `volume set`.
 #[derive(Debug, Args)]
@@ -226,18 +224,14 @@ fn render_settings(volume: &VolumeDetails) -> String {
         limits(volume.limits).unwrap_or_else(|| "no rate limits".to_owned()),
         if volume.protected { ", protected" } else { "" }
     );
+    let lowered = volume.effective_limits.filter(|actual| *actual != volume.limits);
+    if let Some(actual) = lowered.and_then(limits) {
+        text.extend(["an I/O ceiling applies: the volume gets ", actual.as_str(), "\n"]);
+    }
     for (key, value) in &volume.properties {
         text.extend([key, "=", &*stor_input::text::printable(value), "\n"]);
     }
     text
-}
-
-/// Formats the rate limits, or returns `None` if no limit is set.
-pub(super) fn limits(limits: Limits) -> Option<String> {
-    let requests = limits.iops.map(|max| format!("{max} requests"));
-    let bytes = limits.bytes_per_second.map(size::format);
-    let max: Vec<String> = requests.into_iter().chain(bytes).collect();
-    (!max.is_empty()).then(|| format!("at most {} per second", max.join(" and ")))
 }
 
 #[cfg(test)]
