@@ -1,5 +1,7 @@
 //! The examples in the help of each command. They are written in `examples.txt`.
 
+use std::sync::LazyLock;
+
 use clap::Command;
 
 /// Paragraphs of a `# comment` line and a command line.
@@ -12,14 +14,20 @@ const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before
 
 /// Each example as its comment and its command line.
 pub(super) fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
-    EXAMPLES
-        .split("\n\n")
-        .filter_map(|paragraph| paragraph.trim().split_once('\n'))
+    // Every start of storctl looks through them for each command.
+    static PARSED: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {
+        EXAMPLES
+            .split("\n\n")
+            .filter_map(|paragraph| paragraph.trim().split_once('\n'))
+            .collect()
+    });
+    PARSED.iter().copied()
 }
 
 /// The examples of the command at `path`, such as `storctl volume create`, or of its subcommands.
 pub(super) fn of(path: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    all().filter(move |(_, line)| format!("{line} ").contains(&format!("{path} ")))
+    let followed = format!("{path} ");
+    all().filter(move |(_, line)| line.ends_with(path) || line.contains(&followed))
 }
 
 /// Adds the examples to `command` and its subcommands, above the options.
