@@ -1,39 +1,28 @@
 //! A text dump of a catalogue, for comparisons. The tests of running controllers include this file by its
 //! path.
 
-use sqlx::{AssertSqlSafe, Row, SqliteConnection};
+use sqlx::{AssertSqlSafe, SqliteConnection};
+
+const SCHEMA: &str = "SELECT group_concat(sql, char(10) ORDER BY type, name) FROM sqlite_schema";
+/// Each table with an expression for a row as text. The timestamps in sqlx's migration table come from the clock, not
+/// from the log.
+const TABLES: &str = "SELECT t.name, (SELECT group_concat('quote(\"' || c.name || '\")', '||'',''||') \
+    FROM pragma_table_info(t.name) c) FROM sqlite_schema t WHERE type = 'table' AND name <> '_sqlx_migrations' ORDER BY 1";
 
 /// Dumps the schema and the rows of every table, in storage order. Rows of tables that match `exclude` are
 /// omitted.
 pub(crate) async fn dump(conn: &mut SqliteConnection, exclude: fn(&str) -> bool) -> String {
-    let objects =
-        sqlx::query("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY type, name")
-            .fetch_all(&mut *conn)
-            .await
-            .unwrap();
-    let mut text = String::new();
-    for object in objects {
-        let (name, sql): (String, String) = (object.get(0), object.get(1));
-        text = format!("{text}{sql}\n");
-        // The timestamps in sqlx's migration table come from the clock, not from the log.
-        if !sql.starts_with("CREATE TABLE") || name == "_sqlx_migrations" || exclude(&name) {
-            continue;
-        }
-        let columns = format!(
-            "SELECT group_concat('quote(\"' || name || '\")', '||'',''||') FROM pragma_table_info('{name}')"
-        );
-        let columns: String = sqlx::query_scalar(AssertSqlSafe(columns))
-            .fetch_one(&mut *conn)
-            .await
-            .unwrap();
-        let rows = format!("SELECT {columns} FROM \"{name}\"");
-        let rows: Vec<String> = sqlx::query_scalar(AssertSqlSafe(rows))
-            .fetch_all(&mut *conn)
-            .await
-            .unwrap();
-        text = format!("{text}{}\n", rows.join("\n"));
+    let tables: Vec<(String, String)> = sqlx::query_as(TABLES).fetch_all(&mut *conn).await.unwrap();
+    // The tests dump before and after each command, so all tables share one statement.
+    let mut parts = vec![SCHEMA.to_owned()];
+    for (name, columns) in tables.iter().filter(|(name, _)| !exclude(name)) {
+        parts.push(format!(
+            "SELECT concat_ws(char(10), '{name}:', group_concat({columns}, char(10))) FROM \"{name}\""
+        ));
     }
-    text
+    let query = sqlx::query_scalar(AssertSqlSafe(parts.join(" UNION ALL ")));
+    let texts: Vec<String> = query.fetch_all(conn).await.unwrap();
+    texts.join("\n") + "\n"
 }
 
 /// A filter for `dump` that excludes no table.
