@@ -1,4 +1,4 @@
-// Live refresh, search as you type, form previews, the theme switch and copy buttons.
+// Live refresh, search as you type, form previews, selection, chart readings, the theme switch and copy buttons.
 // Every page and form also works without this script.
 "use strict";
 
@@ -7,12 +7,15 @@ const REQUEST_TIMEOUT_MS = 20000;
 // A refresh that takes longer is reported while it is still awaited.
 const STALL_WARNING_MS = 5000;
 const TYPING_DELAY_MS = 250;
+const CONTROLLERS_INTERVAL_MS = 60000;
 
 /** Counts requests, so that a late response never replaces a newer one. */
 let latestRequest = 0;
 let lastRefresh = new Date();
 let typingTimer = 0;
 let isSubmitting = false;
+/** @type {HTMLAnchorElement[]} Links to the consoles of the other controllers. */
+let otherConsoles = [];
 
 /**
  * Fetches a page. Returns null if a newer request has started meanwhile, or the session has ended.
@@ -68,15 +71,73 @@ function patch(current, fresh) {
  */
 function update(id, page) {
   const [current, fresh] = [document.getElementById(id), page.getElementById(id)];
+  // Rows are patched by position, so a checkbox can come to stand for another volume.
+  const selected = checkboxes().filter((box) => box.checked).map((box) => box.value);
   if (current && fresh) patch(current, fresh);
+  for (const box of checkboxes()) box.checked = selected.includes(box.value);
+  showSelection();
+}
+
+function checkboxes() {
+  return [...document.querySelectorAll("input")].filter((input) => input.form?.id === "selection");
+}
+
+function showSelection() {
+  const [form, all] = [document.getElementById("selection"), document.getElementById("select-all")];
+  const count = checkboxes().filter((box) => box.checked).length;
+  const [output, text] = [form?.querySelector("output"), `${count} selected`];
+  if (output && output.value !== text) output.value = text;
+  form?.querySelectorAll("button").forEach((button) => (button.disabled = count === 0));
+  if (all instanceof HTMLInputElement) {
+    all.checked = count === checkboxes().length;
+    all.indeterminate = count > 0 && !all.checked;
+  }
+}
+
+/**
+ * Marks the sample of a chart that is nearest to the pointer, and shows its values.
+ * @param {PointerEvent} event
+ */
+function showReading({ target, clientX }) {
+  document.getElementById("reading")?.remove();
+  const chart = target instanceof Element ? target.closest("svg") : null;
+  if (!chart?.dataset.readings) return;
+  const [readings, box] = [chart.dataset.readings.split("|"), chart.getBoundingClientRect()];
+  const index = Math.round(((clientX - box.left) / box.width) * (readings.length - 1));
+  const fraction = index / Math.max(readings.length - 1, 1);
+  const [marker, label] = [document.createElement("div"), document.createElement("span")];
+  label.textContent = readings[index] ?? "";
+  label.style.translate = `${-100 * fraction}%`;
+  marker.id = "reading";
+  marker.style.left = `${scrollX + box.left + fraction * box.width}px`;
+  marker.style.top = `${scrollY + box.top}px`;
+  marker.style.height = `${box.height}px`;
+  marker.append(label);
+  document.body.append(marker);
+}
+
+/** Reads the other controllers while this one can still name them. A tenant may not list them. */
+async function findOtherConsoles() {
+  if (!document.querySelector("nav a[href='/ui/controllers']")) return;
+  setTimeout(() => void findOtherConsoles(), CONTROLLERS_INTERVAL_MS);
+  try {
+    const response = await fetch("/ui/controllers", { redirect: "error", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    if (!response.ok) return;
+    const links = new DOMParser().parseFromString(await response.text(), "text/html").querySelectorAll("a");
+    otherConsoles = [...links].filter((link) => link.hasAttribute("data-console") && link.host !== location.host);
+  } catch {
+    // The previous list is what the banner needs now.
+  }
 }
 
 /** @param {string | null} problem Why the page is out of date, or null if it is not. */
 function showConnection(problem) {
   const banner = document.getElementById("connection");
   if (!banner) return;
-  const text = problem ? `${problem} This page is from ${lastRefresh.toLocaleTimeString()}. Retrying…` : "";
-  if (banner.textContent !== text) banner.textContent = text;
+  const offer = otherConsoles.length > 0 ? " Or open another controller:" : "";
+  const text = `${problem} This page is from ${lastRefresh.toLocaleTimeString()}. Retrying…${offer}`;
+  for (const link of otherConsoles) link.href = link.origin + location.pathname + location.search;
+  if (problem && banner.firstChild?.textContent !== text) banner.replaceChildren(text, ...otherConsoles);
   banner.hidden = !problem;
 }
 
@@ -160,7 +221,14 @@ document.addEventListener("click", ({ target }) => {
   if (target.hasAttribute("data-copy")) void copy(target);
 });
 
+document.addEventListener("pointermove", showReading);
+document.addEventListener("pointerdown", showReading);
+
 document.addEventListener("input", ({ target }) => {
+  if (target instanceof HTMLInputElement && target.id === "select-all") {
+    for (const box of checkboxes()) box.checked = target.checked;
+  }
+  showSelection();
   const form = target instanceof HTMLElement && target.id !== "confirm" ? target.closest("form") : null;
   if (!form || form.hasAttribute("data-static")) return;
   clearTimeout(typingTimer);
@@ -176,6 +244,7 @@ document.addEventListener("submit", (event) => {
   setTimeout(() => (isSubmitting = false), REQUEST_TIMEOUT_MS);
 });
 addEventListener("pageshow", () => (isSubmitting = false));
+addEventListener("pageshow", showSelection);
 
 document.addEventListener("DOMContentLoaded", () => {
   const url = new URL(location.href);
@@ -183,7 +252,10 @@ document.addEventListener("DOMContentLoaded", () => {
     url.searchParams.delete("done");
     history.replaceState(null, "", url);
   }
-  const firstField = document.querySelector("form.action :is(input:not([type=hidden]), select)");
+  const firstField = document.querySelector("form.action :is(input:not([type=hidden]), select, textarea)");
   if (firstField instanceof HTMLElement) firstField.focus();
-  if (document.querySelector("main[data-live]")) void keepRefreshing();
+  if (document.querySelector("main[data-live]")) {
+    void keepRefreshing();
+    void findOtherConsoles();
+  }
 });

@@ -4,6 +4,8 @@ import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync } from "node:fs";
 import { chromium } from "playwright-core";
 
+const WIDE = { width: 1360, height: 800 };
+
 export const directory = process.env.STOR_TEST_DIRECTORY;
 export const origin = process.env.STOR_URL;
 export const adminToken = readFileSync(process.env.STOR_TOKEN_FILE, "utf8").trim();
@@ -11,8 +13,10 @@ export const adminToken = readFileSync(process.env.STOR_TOKEN_FILE, "utf8").trim
 /** Runs a shell command in which `storctl` is the cluster's, and returns its output. */
 export const shell = (line) => execFileSync("sh", ["-c", line], { encoding: "utf8", stdio: "pipe" }).trim();
 
+export const json = (command) => JSON.parse(shell(`storctl ${command} -o json`));
+
 export const kill = (daemon) => shell(`kill -9 $(cat '${directory}/run/${daemon}.pid')`);
-export const start = (daemon) => shell(`'${directory}/run/${daemon}.start'`);
+export const start = (daemon, variables = "") => shell(`${variables} '${directory}/run/${daemon}.start'`);
 
 /** Runs `test` with a function that opens a new browser profile. Fails on script errors and CSP violations. */
 export async function withBrowser(test) {
@@ -20,12 +24,12 @@ export async function withBrowser(test) {
   const browser = await chromium.launch({ executablePath: candidates.find(existsSync) });
   const errors = [];
   const open = async (options = {}) => {
-    const page = await browser.newPage({ ignoreHTTPSErrors: true, baseURL: origin, ...options });
+    const page = await browser.newPage({ ignoreHTTPSErrors: true, baseURL: origin, viewport: WIDE, ...options });
     page.setDefaultTimeout(Number(process.env.STOR_TEST_PAGE_TIMEOUT_MS ?? 90_000));
     page.on("pageerror", (error) => errors.push(error.message));
     page.on("dialog", (dialog) => errors.push(`dialog: ${dialog.message()}`));
     page.on("console", (line) => line.text().includes("Content Security Policy") && errors.push(line.text()));
-    page.on("request", (request) => request.url().includes("//127.0.0.1:") || errors.push(request.url()));
+    page.on("request", (request) => ["127.0.0.1", "localhost"].includes(new URL(request.url()).hostname) || errors.push(request.url()));
     return page;
   };
   try {
@@ -51,18 +55,38 @@ export async function logIn(page, token) {
 
 /** Opens the form behind a link in `scope`, fills in `values` by label, and submits it. */
 export async function act(page, label, values = {}, scope = page) {
-  await scope.getByRole("link", { name: label, exact: true }).first().click();
+  await follow(scope, label);
   await fill(page, values);
-  await page.getByRole("button", { name: label, exact: true }).click();
+  await press(page, label);
 }
+
+export const follow = (scope, name) => scope.getByRole("link", { name, exact: true }).first().click();
+export const press = (page, name) => page.getByRole("button", { name, exact: true }).click();
 
 export async function fill(page, values) {
   for (const [label, value] of Object.entries(values)) {
     const field = page.getByLabel(new RegExp(`^${label}`));
     const isSelect = await field.evaluate((element) => element.tagName === "SELECT");
-    await (isSelect ? field.selectOption(value) : field.fill(value));
+    if (value === true) await field.check();
+    else await (isSelect ? field.selectOption(value) : field.fill(value));
   }
 }
 
 /** Waits, without reloading, until an element that matches `selector` contains `text`. */
 export const sees = (page, selector, text) => page.locator(selector, { hasText: text }).first().waitFor();
+
+/** Checks that the page fits a narrow screen. With STOR_SCREENSHOTS=DIR, saves it in both themes. */
+export async function inspect(page, name) {
+  const save = async (variant) => {
+    const path = `${process.env.STOR_SCREENSHOTS}/${name}-${variant}.png`;
+    if (process.env.STOR_SCREENSHOTS) await page.screenshot({ path, fullPage: true });
+  };
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await save(colorScheme);
+  }
+  await page.setViewportSize({ width: 390, height: 800 });
+  await save("narrow");
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
+  await page.setViewportSize(WIDE);
+}

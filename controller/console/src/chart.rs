@@ -1,7 +1,7 @@
-//! I/O charts, drawn as SVG on the server.
+//! Charts of I/O and pool usage, drawn as SVG on the server. The script shows the sample under the pointer.
 
 use maud::{Markup, html};
-use stor_api::objects::{IoRates, IoReport};
+use stor_api::objects::{ClusterHistory, IoRates, IoReport, IoSample, PoolHistory};
 
 /// The size of a chart's coordinate system. The style sheet stretches it.
 const WIDTH: f64 = 300.0;
@@ -55,8 +55,12 @@ pub(crate) fn iops(value: f64) -> String {
     clippy::cast_sign_loss,
     reason = "the cast saturates"
 )]
+fn size(bytes: f64) -> String {
+    stor_api::size::format(bytes as u64)
+}
+
 pub(crate) fn throughput(bytes_per_second: f64) -> String {
-    format!("{}/s", stor_api::size::format(bytes_per_second as u64))
+    format!("{}/s", size(bytes_per_second))
 }
 
 pub(crate) fn latency(seconds: f64) -> String {
@@ -69,53 +73,108 @@ pub(crate) fn latency(seconds: f64) -> String {
 
 /// The three charts of a report, side by side.
 pub(crate) fn all(report: &IoReport) -> Markup {
-    html! { div.charts { @for quantity in &QUANTITIES { (chart(quantity, report)) } } }
+    html! { div.charts { @for quantity in &QUANTITIES { (io(quantity, &report.history, Some(&report.total))) } } }
 }
 
-fn chart(quantity: &Quantity, report: &IoReport) -> Markup {
-    let samples: Vec<_> = report
-        .history
+/// The I/O and the pools of the last day.
+pub(crate) fn history(history: &ClusterHistory) -> Markup {
+    let latest = history.io.last().map(|sample| &sample.rates);
+    html! { div.charts {
+        @for quantity in &QUANTITIES { (io(quantity, &history.io, latest)) }
+        @for one in &history.pools { (pool(one)) }
+    } }
+}
+
+fn io(quantity: &Quantity, history: &[IoSample], latest: Option<&IoRates>) -> Markup {
+    draw(&Chart {
+        title: quantity.title,
+        labels: ["Read", "Write"],
+        samples: history
+            .iter()
+            .map(|sample| (sample.time.as_str(), (quantity.values)(&sample.rates)))
+            .collect(),
+        latest: latest.map(quantity.values).unwrap_or_default(),
+        format: quantity.format,
+        min_scale: quantity.min_scale,
+    })
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a chart shows four digits")]
+fn pool(pool: &PoolHistory) -> Markup {
+    let samples: Vec<_> = pool
+        .usage
         .iter()
-        .map(|sample| (quantity.values)(&sample.rates))
+        .map(|one| {
+            (
+                one.time.as_str(),
+                [one.used_bytes, one.capacity_bytes].map(|bytes| Some(bytes as f64)),
+            )
+        })
         .collect();
-    let scale = samples
-        .iter()
-        .flatten()
-        .flatten()
-        .copied()
-        .fold(quantity.min_scale, f64::max);
-    let [read, write] =
-        (quantity.values)(&report.total).map(|value| value.map_or_else(|| "–".to_owned(), quantity.format));
+    draw(&Chart {
+        title: &format!("Pool {}", pool.name),
+        labels: ["Used", "Capacity"],
+        latest: samples.last().map(|(_, values)| *values).unwrap_or_default(),
+        samples,
+        format: size,
+        min_scale: 1024.0,
+    })
+}
+
+/// Two lines over evenly spaced times.
+struct Chart<'a> {
+    title: &'a str,
+    labels: [&'a str; 2],
+    samples: Vec<(&'a str, [Option<f64>; 2])>,
+    latest: [Option<f64>; 2],
+    format: fn(f64) -> String,
+    min_scale: f64,
+}
+
+fn draw(chart: &Chart<'_>) -> Markup {
+    let (samples, [first_label, second_label]) = (&chart.samples, chart.labels);
+    let values = || samples.iter().map(|(_, values)| *values);
+    let scale = values().flatten().flatten().fold(chart.min_scale, f64::max);
+    let show = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), chart.format);
+    let readings = samples.iter().map(|(time, values)| {
+        let [first, second] = values.map(show);
+        format!(
+            "{}\n{first_label} {first}\n{second_label} {second}",
+            clock(time, "%F %TZ")
+        )
+    });
+    let middle = samples.get(samples.len() / 2).filter(|_| samples.len() > 10);
+    let ticks = [
+        samples.first(),
+        middle,
+        samples.last().filter(|_| samples.len() > 1),
+    ];
+    let [first, second] = chart.latest.map(show);
     html! {
         section.card.chart {
-            h2 { (quantity.title) }
-            p.legend { span.read { "Read " strong { (read) } } span.write { "Write " strong { (write) } } }
-            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
-                aria-label={ (quantity.title) " in the last minutes" } {
-                path.grid d={ "M0 0H" (WIDTH) "M0 " (HEIGHT / 2.0) "H" (WIDTH) "M0 " (HEIGHT) "H" (WIDTH) } {}
-                path.read d=(line(samples.iter().map(|[read, _]| *read), scale)) {}
-                path.write d=(line(samples.iter().map(|[_, write]| *write), scale)) {}
+            h2 { (chart.title) }
+            p.legend { span.read { (first_label) " " strong { (first) } } span.write { (second_label) " " strong { (second) } } }
+            div.plot {
+                p.axis.values { span { (show(Some(scale))) } span { (show(Some(scale / 2.0))) } span { "0" } }
+                svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
+                    aria-label={ "Chart: " (chart.title) } data-readings=(readings.collect::<Vec<_>>().join("|")) {
+                    path.grid d={ "M0 0H" (WIDTH) "M0 " (HEIGHT / 2.0) "H" (WIDTH) "M0 0V" (HEIGHT) "H" (WIDTH) } {}
+                    path.read d=(line(values().map(|[value, _]| value), scale)) {}
+                    path.write d=(line(values().map(|[_, value]| value), scale)) {}
+                }
+                p.axis.times {
+                    @for (time, _) in ticks.into_iter().flatten() { span { (clock(time, "%TZ")) } }
+                    @if samples.is_empty() { "no samples yet" }
+                }
             }
-            p.axis { span { (span(report)) } span { "scale 0 to " ((quantity.format)(scale)) } }
         }
     }
 }
 
-/// The time that the history covers.
-fn span(report: &IoReport) -> String {
-    let mut times = report
-        .history
-        .iter()
-        .filter_map(|sample| sample.time.parse::<jiff::Timestamp>().ok());
-    match times
-        .next()
-        .zip(times.next_back())
-        .map(|(first, last)| last.duration_since(first).as_secs())
-    {
-        None => "no samples yet".to_owned(),
-        Some(seconds @ ..90) => format!("last {seconds} s"),
-        Some(seconds) => format!("last {} min", (seconds + 30) / 60),
-    }
+fn clock(time: &str, format: &str) -> String {
+    time.parse::<jiff::Timestamp>()
+        .map(|time| time.strftime(format).to_string())
+        .unwrap_or_default()
 }
 
 /// The SVG path through evenly spaced values. An absent value leaves a gap.
@@ -144,6 +203,24 @@ fn line(values: impl ExactSizeIterator<Item = Option<f64>>, scale: f64) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pool_chart_has_axes_and_a_reading_for_each_sample() {
+        let sample = |time: &str, used: u64| serde_json::json!({"time": time, "used_bytes": used, "capacity_bytes": 8192});
+        let usage = [
+            sample("2030-01-01T10:00:00Z", 1024),
+            sample("2030-01-01T10:05:00Z", 2048),
+        ];
+        let history = serde_json::from_value(serde_json::json!({"name": "main", "usage": usage})).unwrap();
+        let chart = pool(&history).into_string();
+        for part in [
+            "<span>8.0 KiB</span><span>4.0 KiB</span><span>0</span>",
+            "<span>10:00:00Z</span><span>10:05:00Z</span>",
+            "|2030-01-01 10:05:00Z\nUsed 2.0 KiB\nCapacity 8.0 KiB",
+        ] {
+            assert!(chart.contains(part), "{part}: {chart}");
+        }
+    }
 
     #[test]
     fn an_absent_value_leaves_a_gap() {

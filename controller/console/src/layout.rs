@@ -9,10 +9,12 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 14] = [
+const NAVIGATION: [(&str, &str, &str); 17] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
+    ("Snapshots", "/ui/snapshots", "snapshots_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
+    ("Maintenance", "/ui/maintenance", "rebalance_get"),
     ("Targets", "/ui/targets", "targets_list"),
     ("Classes", "/ui/classes", "classes_list"),
     ("Backups", "/ui/backups", "remotes_list"),
@@ -21,6 +23,7 @@ const NAVIGATION: [(&str, &str, &str); 14] = [
     ("Tenants", "/ui/tenants", "tenants_list"),
     ("Tokens", "/ui/tokens", "tokens_list"),
     ("Sessions", "/ui/sessions", "sessions_list"),
+    ("Webhooks", "/ui/webhooks", "webhooks_list"),
     ("Controllers", "/ui/controllers", "controllers_list"),
     ("Events", "/ui/events", "controllers_events"),
     ("Audit log", "/ui/audit", "audit_list"),

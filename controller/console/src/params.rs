@@ -13,15 +13,27 @@ const MAX_FORM_BYTES: usize = 16 << 10;
 /// Time limit for receiving a form.
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The parameter with the selected volumes. Checkboxes repeat it, and its values are joined with commas.
+pub(crate) const SELECTION: &str = "selected";
+
 /// Values by name. An empty value is the same as an absent one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Params(BTreeMap<String, String>);
 
 impl Params {
     pub(crate) fn parse(encoded: &[u8]) -> Self {
-        let pairs =
-            form_urlencoded::parse(encoded).map(|(name, value)| (name.into_owned(), value.into_owned()));
-        Self(pairs.filter(|(_, value)| !value.trim().is_empty()).collect())
+        let mut values = BTreeMap::<String, String>::new();
+        for (name, value) in form_urlencoded::parse(encoded).filter(|(_, value)| !value.trim().is_empty()) {
+            match values.get_mut(&*name) {
+                Some(list) if name == SELECTION => list.extend([",", &*value]),
+                _ => drop(values.insert(name.into_owned(), value.into_owned())),
+            }
+        }
+        Self(values)
+    }
+
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        self.0.insert(name.to_owned(), value.to_owned());
     }
 
     /// The trimmed value.

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use stor_api::kubernetes;
 use stor_api::objects::{ReplicaState, ScrubState, VolumeDetails, VolumeState};
 
 use crate::api::{self, Api};
@@ -28,6 +29,10 @@ pub(crate) struct Summary {
     pub(crate) name: String,
     pub(crate) state: VolumeState,
     pub(crate) size_bytes: u64,
+    /// The space of the largest replica.
+    pub(crate) allocated_bytes: u64,
+    /// The Kubernetes claim as `NAMESPACE/NAME`, or empty.
+    pub(crate) claim: String,
     pub(crate) in_sync: usize,
     pub(crate) replicas: usize,
     pub(crate) attached: Vec<String>,
@@ -49,7 +54,12 @@ pub(crate) struct Summary {
 impl From<VolumeDetails> for Summary {
     fn from(details: VolumeDetails) -> Self {
         let volume = details.volume;
-        let mut search_text = format!("{} {}", volume.name, volume.id);
+        let claim = [kubernetes::NAMESPACE, kubernetes::CLAIM].map(|key| volume.properties.get(key));
+        let claim = match claim {
+            [Some(namespace), Some(name)] => format!("{namespace}/{name}"),
+            [_, name] => name.cloned().unwrap_or_default(),
+        };
+        let mut search_text = format!("{} {} {claim}", volume.name, volume.id);
         search_text.extend(
             volume
                 .properties
@@ -68,6 +78,13 @@ impl From<VolumeDetails> for Summary {
             name: volume.name,
             state: volume.state,
             size_bytes: volume.size_bytes,
+            allocated_bytes: volume
+                .replicas
+                .iter()
+                .map(|one| one.allocated_bytes)
+                .max()
+                .unwrap_or_default(),
+            claim,
             in_sync: volume
                 .replicas
                 .iter()

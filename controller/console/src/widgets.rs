@@ -2,7 +2,7 @@
 
 use maud::{Markup, Render, html};
 use serde::Serialize;
-use stor_api::objects::{Event, PlacementVerdict};
+use stor_api::objects::{Controller, Event, Limits, PlacementVerdict};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_input::text::printable;
@@ -19,7 +19,7 @@ pub(crate) fn word(state: &impl Serialize) -> String {
 pub(crate) fn tone(word: &str) -> &'static str {
     match word {
         "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
-        | "serving" | "primary" | "standby" => "good",
+        | "serving" | "primary" | "standby" | "accepted" | "delivered" | "upgraded" => "good",
         "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable"
         | "conflict" => "bad",
         "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
@@ -119,13 +119,33 @@ pub(crate) fn age(value: &str) -> Markup {
         return text(value);
     };
     let seconds = (jiff::Timestamp::now().as_second() - then.as_second()).max(0);
-    let (count, unit) = match seconds {
-        ..120 => (seconds, "s"),
-        120..7200 => (seconds / 60, "min"),
-        7200..172_800 => (seconds / 3600, "h"),
-        _ => (seconds / 86_400, "days"),
-    };
-    html! { time datetime=(value) title=(value) { (count) " " (unit) " ago" } }
+    html! { time datetime=(value) title=(value) { (duration(seconds.unsigned_abs())) " ago" } }
+}
+
+fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// When a pool will be full at its current rate of growth.
+pub(crate) fn forecast(full_in_seconds: Option<u64>) -> Markup {
+    html! { @if let Some(seconds) = full_in_seconds { span.muted { "full in about " (duration(seconds)) } } }
+}
+
+pub(crate) fn limits(limits: &Limits) -> Markup {
+    let iops = limits.iops.map(|iops| format!("{iops} IOPS"));
+    let bandwidth = limits
+        .bytes_per_second
+        .map(|bytes| format!("{}/s", size::format(bytes)));
+    chips(iops.into_iter().chain(bandwidth))
+}
+
+pub(crate) fn controller_url(controller: &Controller) -> String {
+    format!("https://{}", stor_pki::host_and_port(&controller.api_address))
 }
 
 /// A link to the page of a volume, node, target, schedule or mirror.
@@ -151,6 +171,7 @@ pub(crate) fn object(path: &str) -> Markup {
         ["mirror", name] => format!("/ui/mirrors/{}", encode(name)),
         ["schedule", _] => "/ui/schedules".to_owned(),
         ["remote" | "backup", ..] => "/ui/backups".to_owned(),
+        ["webhook", _] => "/ui/webhooks".to_owned(),
         ["controller", _] => "/ui/controllers".to_owned(),
         _ => return text(path),
     };
@@ -231,5 +252,5 @@ pub(crate) fn events(events: &[Event], empty: &str) -> Markup {
             sentence(&event.message),
         ]
     });
-    table(["Time", "Severity", "Object", "Message"], rows, empty)
+    html! { div.log { (table(["Time", "Severity", "Object", "Message"], rows, empty)) } }
 }

@@ -2,10 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::definition::Kind::{
-    List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text, YesNo,
-};
-use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+use super::definition::{Action, DEFAULTS, Then};
+use super::field::Kind::{List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text, YesNo};
+use super::field::{Field, fixed, optional, required};
 
 const ON_BACKUPS: Action = Action {
     page: "/ui/backups",
@@ -69,7 +68,7 @@ fn nest_credentials(mut body: Value) -> Value {
 /// Turns each switch `no_SETTING` into the empty value that resets the setting, unless a new value was entered.
 fn reset_settings(mut body: Value) -> Value {
     if let Some(fields) = body.as_object_mut() {
-        for name in ["endpoint", "region", "ca_certificates", "proxy"] {
+        for name in ["ca_certificates", "proxy"] {
             if fields.remove(&format!("no_{name}")).is_some() {
                 fields.entry(name).or_insert_with(|| "".into());
             }
@@ -158,11 +157,11 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the connection to {remote}",
         description: "The storage nodes first check that they reach the same repository.",
         command: "remote set {remote}",
+        current: "/remotes/{remote}",
         fields: &[
-            optional("endpoint", "Endpoint", Text, "--endpoint", "unchanged"),
-            optional("no_endpoint", "Use Amazon S3", Switch, "--endpoint ''", ""),
-            optional("region", "Region", Text, "--region", "unchanged"),
-            optional("no_region", "Use the default region", Switch, "--region ''", ""),
+            optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3")
+                .reset_by("\"\"", "--endpoint ''"),
+            optional("region", "Region", Text, "--region", "us-east-1").reset_by("\"\"", "--region ''"),
             optional(
                 "ca_certificates",
                 "CA certificates of the endpoint",
@@ -184,7 +183,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 "Put the bucket into the host name",
                 YesNo,
                 "--virtual-hosted",
-                "unchanged",
+                "",
             ),
         ],
         body: reset_settings,
@@ -196,13 +195,15 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Limit the bandwidth to {remote}",
         description: "The limit applies to each storage node. 0 removes it.",
         command: "remote set {remote}",
-        fields: &[required(
+        current: "/remotes/{remote}",
+        fields: &[optional(
             "max_bytes_per_second",
             "Bandwidth limit",
             Rate,
             "--bandwidth-limit",
-            "50Mi",
-        )],
+            "none",
+        )
+        .reset_by("0", "--bandwidth-limit 0")],
         ..REMOTE_CHANGE
     },
     Action {

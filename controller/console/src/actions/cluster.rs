@@ -1,7 +1,8 @@
-//! The actions on nodes, pools, classes, tenants, tokens and controllers.
+//! The actions on nodes, pools, tenants, tokens, sessions and controllers.
 
-use super::definition::Kind::{List, NameFrom, Number, OneOf, Properties, Size, Switch, Text};
-use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+use super::definition::{Action, DEFAULTS, Then};
+use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
+use super::field::{Field, fixed, optional, required};
 
 const ON_NODE: Action = Action {
     page: "/ui/nodes/{node}",
@@ -16,7 +17,7 @@ const NODE_CREATE: Action = Action {
     operation: "nodes_create",
     request: "POST /nodes",
     page: "/ui/nodes",
-    then: Then::ShowSatelliteCommand,
+    then: Then::ShowNodeSetup,
     ..DEFAULTS
 };
 const NODE_FIELDS: &[Field] = &[
@@ -33,15 +34,32 @@ const NODE_FIELDS: &[Field] = &[
 ];
 const POOL_NAME: Field = required("name", "Pool name; use the same on all nodes", Text, "", "main");
 const TAGS: Field = optional("tags", "Tags", List, "--tag", "nvme");
-const QUOTA: Field = optional("quota_bytes", "Total size of volumes", Size, "--quota", "10Ti");
-const MAX_VOLUMES: Field = optional("quota_volumes", "Number of volumes", Number, "--volumes", "500");
+const QUOTA: Field = optional(
+    "quota_bytes",
+    "Total size of volumes",
+    Size,
+    "--quota",
+    "no limit",
+)
+.reset_by("0", "--quota 0");
+const MAX_VOLUMES: Field = optional(
+    "quota_volumes",
+    "Number of volumes",
+    Number,
+    "--volumes",
+    "no limit",
+)
+.reset_by("0", "--volumes 0");
 const MAX_SNAPSHOTS: Field = optional(
     "quota_snapshots",
     "Number of snapshots",
     Number,
     "--snapshots",
-    "1000",
-);
+    "no limit",
+)
+.reset_by("0", "--snapshots 0");
+const POOLS: Field =
+    optional("pools", "Pools for new volumes", List, "--pool", "all").reset_by("[]", "--all-pools");
 const DAYS: Field = optional("days", "Days until it expires", Number, "--days", "never");
 
 pub(super) const ACTIONS: &[Action] = &[
@@ -64,20 +82,24 @@ pub(super) const ACTIONS: &[Action] = &[
         ..NODE_CREATE
     },
     Action {
-        id: "node-properties",
-        label: "Set properties",
-        title: "Set properties of {node}",
-        description: "Placement uses properties, such as the zone. KEY= without a value removes one.",
+        id: "node-set",
+        label: "Change",
+        title: "Change {node}",
+        description: "Placement uses properties, such as the zone.",
         operation: "nodes_set",
         request: "PATCH /nodes/{node}",
         command: "node set {node}",
-        fields: &[required(
-            "properties",
-            "Properties",
-            Properties,
-            "--property",
-            "zone=a,rack=r1",
-        )],
+        current: "/nodes/{node}",
+        fields: &[
+            optional("address", "Host name or IP address", Text, "--address", ""),
+            optional(
+                "properties",
+                "Properties, one on each line",
+                PropertyLines,
+                "--property",
+                "zone=a",
+            ),
+        ],
         ..ON_NODE
     },
     Action {
@@ -173,26 +195,24 @@ pub(super) const ACTIONS: &[Action] = &[
         ..POOL_CREATE
     },
     Action {
-        id: "pool-tags",
-        label: "Set tags",
-        title: "Set the tags of {pool} on {node}",
-        description: "These tags replace the present ones.",
+        id: "pool-set",
+        label: "Change",
+        title: "Change {pool} on {node}",
+        description: "The settings apply to the placement of new replicas.",
         operation: "pools_set",
         request: "PATCH /pools/{pool}/nodes/{node}",
         command: "pool set {pool} --node {node}",
-        fields: &[required("tags", "Tags", List, "--tag", "nvme,gen4")],
-        ..ON_NODE
-    },
-    Action {
-        id: "pool-clear-tags",
-        label: "Clear tags",
-        title: "Remove all tags of {pool} on {node}",
-        description: "Volumes that require a tag get no new replicas here.",
-        operation: "pools_set",
-        request: "PATCH /pools/{pool}/nodes/{node}",
-        command: "pool set {pool} --node {node} --no-tags",
-        fields: &[fixed("pool", Text)],
-        body: |_| serde_json::json!({"tags": []}),
+        current: "/pools/{pool}/nodes/{node}",
+        fields: &[
+            optional("tags", "Tags", List, "--tag", "none").reset_by("[]", "--no-tags"),
+            optional(
+                "overprovision",
+                "Overprovisioning factor",
+                Factor,
+                "--overprovision",
+                "",
+            ),
+        ],
         ..ON_NODE
     },
     Action {
@@ -218,57 +238,6 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_NODE
     },
     Action {
-        id: "class-create",
-        label: "Create class",
-        title: "Create a class",
-        description: "A class is a template for the placement of volumes.",
-        operation: "classes_create",
-        request: "POST /classes",
-        command: "class create {name}",
-        fields: &[
-            required("name", "Name", Text, "", "gold"),
-            optional("replicas", "Replicas", Number, "--replicas", "2"),
-            optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
-            optional("tags", "Pool tags", List, "--tag", "nvme"),
-            optional("spread", "Spread over node property", Text, "--spread", "zone"),
-            optional(
-                "sector_size",
-                "Sector size in bytes",
-                Number,
-                "--sector-size",
-                "512, or 4096 by default",
-            ),
-            optional(
-                "checksums",
-                "Checksums",
-                OneOf(&["on", "off"]),
-                "--checksums",
-                "on by default",
-            ),
-            optional(
-                "locality",
-                "Move a replica to the node that uses the volume",
-                OneOf(&["best-effort", "off"]),
-                "--locality",
-                "off by default",
-            ),
-        ],
-        page: "/ui/classes",
-        ..DEFAULTS
-    },
-    Action {
-        id: "class-delete",
-        label: "Delete",
-        title: "Delete the class {class}",
-        description: "Its volumes keep their placement.",
-        operation: "classes_delete",
-        request: "DELETE /classes/{class}",
-        command: "class delete {class}",
-        confirm: Some("{class}"),
-        page: "/ui/classes",
-        ..DEFAULTS
-    },
-    Action {
         id: "tenant-create",
         label: "Create tenant",
         title: "Create a tenant",
@@ -281,19 +250,21 @@ pub(super) const ACTIONS: &[Action] = &[
             QUOTA,
             MAX_VOLUMES,
             MAX_SNAPSHOTS,
+            POOLS,
         ],
         page: "/ui/tenants",
         ..DEFAULTS
     },
     Action {
-        id: "tenant-quota",
-        label: "Set quotas",
-        title: "Set the quotas of {tenant}",
-        description: "An empty field keeps the present quota, and 0 removes it.",
+        id: "tenant-set",
+        label: "Change",
+        title: "Change the tenant {tenant}",
+        description: "Existing volumes and snapshots are not affected.",
         operation: "tenants_set",
         request: "PATCH /tenants/{tenant}",
         command: "tenant set {tenant}",
-        fields: &[QUOTA, MAX_VOLUMES, MAX_SNAPSHOTS],
+        fields: &[QUOTA, MAX_VOLUMES, MAX_SNAPSHOTS, POOLS],
+        current: "/tenants/{tenant}",
         page: "/ui/tenants",
         ..DEFAULTS
     },
@@ -365,7 +336,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action {
         id: "session-delete",
         label: "Revoke",
-        title: "Revoke the session {session}",
+        title: "Revoke a session of {user}",
         description: "Its user loses access immediately, but can log in again.",
         operation: "sessions_delete",
         request: "DELETE /sessions/{session}",

@@ -9,9 +9,11 @@ use serde::Deserialize;
 use stor_api::objects::Plan;
 use stor_api::problem::Problem;
 
-use super::definition::{Action, Field, Kind, fill_path, fill_text};
+use super::definition::{Action, fill_path, fill_text};
+use super::field::{Field, Kind};
+use super::{bulk, edit};
 use crate::layout::Frame;
-use crate::params::Params;
+use crate::params::{Params, SELECTION};
 use crate::session::Session;
 use crate::{api, layout, widgets};
 
@@ -25,10 +27,22 @@ pub(super) async fn page(
     params: &Params,
     failure: Option<&Problem>,
 ) -> Response {
+    let volumes = bulk::selection(action, params);
+    let params = &bulk::summarized(action, params);
     let title = fill_text(action.title, params);
+    let (back, command) = if volumes.is_empty() {
+        (fill_path(action.page, params), action.command(params))
+    } else {
+        let lines = volumes
+            .iter()
+            .map(|volume| action.command(&bulk::for_volume(params, volume)));
+        (bulk::PAGE.to_owned(), lines.collect::<Vec<_>>().join("\n"))
+    };
+    let is_bulk_edit = !volumes.is_empty() && !action.current.is_empty();
     let mut inputs = Vec::new();
     for field in action.fields.iter().filter(|field| !field.label.is_empty()) {
-        inputs.push(input(session, field, params.get(field.name)).await);
+        let hint = if is_bulk_edit { "unchanged" } else { field.hint };
+        inputs.push(input(session, &Field { hint, ..*field }, params.get(field.name)).await);
     }
     let preview = match failure {
         Some(problem) => html! {
@@ -37,12 +51,14 @@ pub(super) async fn page(
         },
         // A preview runs while the user types, and must not try a key at a half-typed address.
         None if action.has_secrets() => {
-            html! { p.muted { "The settings are tested when you submit the form." } }
+            html! { p.muted { "The settings are checked when you submit the form." } }
         }
-        None if action.is_complete(params) => match plan(session, action, params).await {
-            Ok(plan) => steps(&plan),
-            Err(problem) => widgets::problem(&problem),
-        },
+        None if action.is_untouched(params) => {
+            html! { p.muted { "Change a value to see what will happen." } }
+        }
+        None if action.is_complete(params) => plan(session, action, params)
+            .await
+            .unwrap_or_else(|problem| widgets::problem(&problem)),
         None => html! { p.muted { "Fill in the required fields to see what will happen." } },
     };
     let content = html! {
@@ -52,6 +68,13 @@ pub(super) async fn page(
                 p.notice[action.confirm.is_some()].bad[action.confirm.is_some()] { (action.description) }
                 input type="hidden" name="csrf" value=(session.csrf_token());
                 @for name in hidden_names(action) { input type="hidden" name=(name) value=(params.get(name)); }
+                @for name in action.fields.iter().map(Field::original).filter(|name| !params.get(name).is_empty()) {
+                    input type="hidden" name=(name) value=(params.get(&name));
+                }
+                @if !volumes.is_empty() {
+                    input type="hidden" name=(SELECTION) value=(params.get(SELECTION));
+                    p { (widgets::chips(&volumes)) }
+                }
                 @for input in inputs { (input) }
                 @if let Some(name) = action.confirm {
                     label for="confirm" { "To confirm, type " code { (widgets::text(fill_text(name, params))) } }
@@ -60,14 +83,14 @@ pub(super) async fn page(
                 div.buttons {
                     button.primary.danger[action.confirm.is_some()] { (action.label) }
                     noscript { button name="intent" value="preview" formnovalidate { "Preview" } }
-                    a.button href=(fill_path(action.page, params)) { "Cancel" }
+                    a.button href=(back) { "Cancel" }
                 }
             }
             section #preview.card aria-live="polite" {
                 h2 { @if failure.is_some() { "The request failed" } @else { "What will happen" } }
                 (preview)
                 h2 { "Equivalent command" }
-                (widgets::command(&action.command(params)))
+                (widgets::command(&command))
             }
         }
     };
@@ -103,8 +126,12 @@ fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
     names
 }
 
-async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<Plan> {
-    session.api.send(action.call(params)?.dry_run()).await
+async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<Markup> {
+    if !bulk::selection(action, params).is_empty() {
+        return Ok(bulk::send(session, action, params, true).await?.1);
+    }
+    let call = edit::call(session, action, params).await?;
+    Ok(steps(&session.api.send(call.dry_run()).await?))
 }
 
 fn steps(plan: &Plan) -> Markup {
@@ -145,7 +172,7 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
                 .into_iter()
                 .collect()
         }),
-        Kind::Switch => {
+        Kind::Switch | Kind::QuerySwitch => {
             return html! { label.switch { input type="checkbox" name=(name) checked[!value.is_empty()]; (label) } };
         }
         Kind::Text
@@ -156,6 +183,8 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         | Kind::List
         | Kind::Names
         | Kind::Properties
+        | Kind::PropertyLines
+        | Kind::Factor
         | Kind::Secret
         | Kind::Repeat(_)
         | Kind::Pem
@@ -166,12 +195,14 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         @if let Some(choices) = choices {
             select id=(name) name=(name) required[is_required] {
                 option value="" { (hint) }
+                // Without its option, a current value that is no longer offered would be reset.
+                @if !value.is_empty() && !choices.iter().any(|choice| choice == value) { option selected { (value) } }
                 @for choice in choices { option selected[choice == value] { (choice) } }
             }
         } @else if matches!(field.kind, Kind::Secret | Kind::Repeat(_)) {
             input type="password" id=(name) name=(name) placeholder=(hint) required[is_required] autocomplete="new-password";
-        } @else if matches!(field.kind, Kind::Pem) {
-            textarea id=(name) name=(name) placeholder=(hint) rows="2" spellcheck="false" { (value) }
+        } @else if matches!(field.kind, Kind::Pem | Kind::PropertyLines) {
+            textarea id=(name) name=(name) placeholder=(hint) rows=(value.lines().count().min(10) + 2) spellcheck="false" { (value) }
         } @else {
             input id=(name) name=(name) value=(value) placeholder=(hint) required[is_required] autocomplete="off"
                 autocapitalize="off" spellcheck="false";

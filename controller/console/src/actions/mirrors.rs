@@ -1,7 +1,8 @@
 //! The actions on mirrors. A change of role takes names or a selection, and a mirror's page fills in its name.
 
-use super::definition::Kind::{Duration, NameFrom, Names, Number, Properties, Switch, Text};
-use super::definition::{Action, DEFAULTS, Field, Then, optional, required};
+use super::definition::{Action, DEFAULTS, Then};
+use super::field::Kind::{Duration, NameFrom, Names, Number, Properties, Switch, Text};
+use super::field::{Field, optional, required};
 
 const ON_MIRRORS: Action = Action {
     page: "/ui/mirrors",

@@ -1,34 +1,49 @@
 //! Actions: each has a form page that previews the change with a dry run and shows the `storctl` command.
 
 mod backups;
+mod bulk;
+mod classes;
 mod cluster;
 mod definition;
+mod edit;
+mod field;
 mod form;
+mod maintenance;
 mod mirrors;
+mod node_setup;
 mod schedules;
 mod targets;
+mod volume_settings;
 mod volumes;
+mod webhooks;
 
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
-use stor_api::calls;
-use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, NewToken, Node};
+use stor_api::objects::{NewToken, Node, WebhookDelivery};
 
 use crate::params::{Form, Params};
 use crate::session::{self, Session};
 use crate::{api, layout, widgets};
+pub(crate) use bulk::MAX_SELECTED;
 use definition::{Action, Then, fill_path, fill_text};
 
 fn all() -> impl Iterator<Item = &'static Action> {
-    volumes::ACTIONS
-        .iter()
-        .chain(cluster::ACTIONS)
-        .chain(backups::ACTIONS)
-        .chain(schedules::ACTIONS)
-        .chain(mirrors::ACTIONS)
-        .chain(targets::ACTIONS)
+    [
+        volumes::ACTIONS,
+        volume_settings::ACTIONS,
+        cluster::ACTIONS,
+        classes::ACTIONS,
+        maintenance::ACTIONS,
+        backups::ACTIONS,
+        schedules::ACTIONS,
+        mirrors::ACTIONS,
+        targets::ACTIONS,
+        webhooks::ACTIONS,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 /// The action, if it exists and the session may run it.
@@ -55,10 +70,32 @@ pub(crate) fn button(session: &Session, id: &str, params: &[(&str, &str)]) -> Ma
     } }
 }
 
+/// The buttons for the volumes whose checkboxes belong to the form `selection`.
+pub(crate) fn selection_form(session: &Session) -> Markup {
+    html! { form #selection.buttons method="get" data-static {
+        output.muted { "Selected volumes" }
+        @for action in bulk::IDS.into_iter().filter_map(|id| find(session, id).ok()) {
+            button.button.danger[action.confirm.is_some()] formaction={ "/ui/actions/" (action.id) } { (action.label) }
+        }
+    } }
+}
+
 /// Shows the form, with the preview if the link has all required values.
 pub(crate) async fn show(session: Session, Path(id): Path<String>) -> Response {
-    match find(&session, &id) {
-        Ok(action) => form::page(&session, action, &session.query, None).await,
+    let form = async {
+        let action = find(&session, &id)?;
+        if !bulk::selection(action, &session.query).is_empty() {
+            return Ok((action, session.query.clone()));
+        }
+        if bulk::IDS.contains(&action.id) && session.query.get("volume").is_empty() {
+            return Err(api::problem(400, "select at least one volume in the list"));
+        }
+        edit::prefill(&session, action)
+            .await
+            .map(|params| (action, params))
+    };
+    match form.await {
+        Ok((action, params)) => form::page(&session, action, &params, None).await,
         Err(problem) => session.page("Not available", Err(problem)),
     }
 }
@@ -82,7 +119,9 @@ pub(crate) async fn submit(session: Session, Path(id): Path<String>, Form(params
 }
 
 async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
-    if let Some(name) = action.confirm.map(|name| fill_text(name, params))
+    if let Some(name) = action
+        .confirm
+        .map(|name| fill_text(name, &bulk::summarized(action, params)))
         && params.get("confirm") != name
     {
         return Err(api::problem(
@@ -90,57 +129,64 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
             format!("Nothing was changed. To confirm, type {name}."),
         ));
     }
-    let call = action.call(params)?;
+    if action.is_untouched(params) {
+        return Err(api::problem(
+            400,
+            "Nothing was changed. Change a value, or cancel.",
+        ));
+    }
+    if !bulk::selection(action, params).is_empty() {
+        return bulk::run(session, action, params).await;
+    }
+    let call = edit::call(session, action, params).await?;
+    let shown_once =
+        |secret: &str| html! { p { "Save it now. It is shown only once." } (widgets::command(secret)) };
     let open = |page| {
         let page = fill_path(page, params);
         let separator = if page.contains('?') { '&' } else { '?' };
         Redirect::to(&format!("{page}{separator}done=1")).into_response()
     };
-    let (title, explanation, secret) = match action.then {
-        Then::Return => return session.api.send(call).await.map(|()| open(action.page)),
+    let (title, result) = match action.then {
+        Then::ShowWebhookSecret if params.get("secret").is_empty() => {
+            // Hexadecimal digits are valid Base64.
+            let nonce = stor_pki::nonce().map_err(|error| api::problem(500, error.to_string()))?;
+            let mut params = params.clone();
+            params.set("secret", &format!("whsec_{nonce}"));
+            session.api.send(action.call(&params)?).await?;
+            (
+                fill_text("Signing secret of {name}", &params),
+                shown_once(params.get("secret")),
+            )
+        }
+        Then::CheckDelivery => {
+            let delivery: WebhookDelivery = session.api.send(call.returning()).await?;
+            if delivery.delivered {
+                return Ok(open(action.page));
+            }
+            return Err(api::problem(
+                502,
+                format!("the message was not delivered: {}", delivery.result),
+            ));
+        }
+        Then::Return | Then::ShowWebhookSecret => {
+            return session.api.send(call).await.map(|()| open(action.page));
+        }
         Then::Open(page) => return session.api.send(call).await.map(|()| open(page)),
         Then::ShowToken => {
             let token: NewToken = session.api.send(call.returning()).await?;
-            (
-                format!("Token {} created", token.name),
-                "Save it now. It is shown only once.",
-                token.token,
-            )
+            (format!("Token {} created", token.name), shown_once(&token.token))
         }
-        Then::ShowSatelliteCommand => {
+        Then::ShowNodeSetup => {
             let node: Node = session.api.send(call.returning()).await?;
-            let command = satellite_command(session, &node, params.get("address")).await?;
-            (
-                format!("Node {} registered", node.name),
-                "Run this on the node as root. The join token works once.",
-                command,
-            )
+            let commands = node_setup::commands(session, &node, params.get("address")).await?;
+            (format!("Node {} registered", node.name), commands)
         }
     };
     let content = html! {
         h1 { (title) }
-        section.card { p { (explanation) } (widgets::command(&secret)) p { a.button.primary href=(fill_path(action.page, params)) { "Done" } } }
+        section.card { (result) p { a.button.primary href=(fill_path(action.page, params)) { "Done" } } }
     };
     Ok(layout::form_page(Some(&session.frame()), &title, &content).into_response())
-}
-
-async fn satellite_command(session: &Session, node: &Node, address: &str) -> api::Result<String> {
-    let controllers: Vec<Controller> = session.api.list("/controllers").await?;
-    let spec = JoinTokenSpec {
-        role: MemberRole::Node,
-        name: node.name.clone(),
-    };
-    let token = session.api.send(calls::create_join_token(&spec)).await?;
-    let port = stor_input::address::host_and_port(address)
-        .ok()
-        .and_then(|(_, port)| port);
-    let port = port.unwrap_or(stor_input::address::DATA_PORT);
-    Ok(stor_api::satellite_command::start(
-        node,
-        port,
-        &controllers,
-        &token,
-    ))
 }
 
 #[cfg(test)]
@@ -179,7 +225,15 @@ mod tests {
             assert!(
                 method != "DELETE"
                     || action.confirm.is_some()
-                    || ["volume-detach", "backup-cancel"].contains(&action.id),
+                    || [
+                        "volume-detach",
+                        "volume-detach-from",
+                        "backup-cancel",
+                        "scrub-cancel",
+                        "rebalance-cancel",
+                        "session-delete"
+                    ]
+                    .contains(&action.id),
                 "{}",
                 action.id
             );
@@ -225,9 +279,27 @@ mod tests {
         for (id, form, body, command) in [
             (
                 "remote-connection",
-                "remote=r&proxy=http://u:p@h&no_region=on&virtual_hosted=no",
+                "remote=r&proxy=http://u:p@h&was.region=eu&virtual_hosted=no",
                 json!({"proxy": "http://u:p@h", "region": "", "virtual_hosted": false}),
                 "storctl remote set r --region '' --proxy-file FILE --no-virtual-hosted",
+            ),
+            (
+                "class-set",
+                "class=c&replicas=3&was.replicas=3&was.tags=ssd&was.scrub_days=7&spread=rack&was.spread=zone",
+                json!({"tags": [], "spread": "rack", "scrub_days": null}),
+                "storctl class set c --no-tags --spread rack --scrub-days ''",
+            ),
+            (
+                "volume-properties",
+                "volume=v&was.properties=a=x=y%0Ab=2%0Ac=3&properties=a=x=y%0D%0Ac=4,d=5",
+                json!({"properties": {"b": "", "c": "4", "d": "5"}}),
+                "storctl volume set v --property b= --property c=4 --property d=5",
+            ),
+            (
+                "volume-resize",
+                "volume=v&was.size_bytes=16Mi&size_bytes=%2B8Mi",
+                json!({"size_bytes": 24 << 20}),
+                "storctl volume resize v +8Mi",
             ),
             (
                 "schedule-resume",

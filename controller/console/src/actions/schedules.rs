@@ -2,8 +2,9 @@
 
 use serde_json::json;
 
-use super::definition::Kind::{NameFrom, Number, Properties, Switch, Text, YesNo};
-use super::definition::{Action, DEFAULTS, Field, optional, required};
+use super::definition::{Action, DEFAULTS};
+use super::field::Kind::{NameFrom, Number, Properties, Switch, Text, YesNo};
+use super::field::{Field, optional, required};
 
 const CHANGE: Action = Action {
     operation: "schedules_set",
@@ -54,14 +55,6 @@ const FULL_EVERY: Field = optional(
     "--full-every",
     "never",
 );
-
-const fn unchanged(field: Field) -> Field {
-    Field {
-        is_required: false,
-        hint: "unchanged",
-        ..field
-    }
-}
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -124,23 +117,28 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the schedule {schedule}",
         description: "The next run deletes the snapshots and backups that the new numbers do not keep.",
         command: "schedule set {schedule}",
+        current: "/schedules/{schedule}",
         fields: &[
-            unchanged(CRON),
-            unchanged(TIME_ZONE),
-            unchanged(VOLUME),
-            unchanged(CLASS),
-            unchanged(SELECTOR),
-            unchanged(Field {
+            Field {
+                is_required: false,
+                ..CRON
+            },
+            TIME_ZONE.reset_by("\"UTC\"", "--time-zone UTC"),
+            // A new target replaces the old one, which needs no reset.
+            VOLUME.at("/target/volume").reset_by("null", ""),
+            CLASS.at("/target/class").reset_by("null", ""),
+            SELECTOR.at("/target/selector").reset_by("{}", ""),
+            Field {
                 kind: YesNo,
                 ..FREEZE
-            }),
-            unchanged(Field { kind: YesNo, ..GROUP }),
-            unchanged(KEEP),
-            unchanged(KEEP_DAILY),
-            unchanged(KEEP_WEEKLY),
-            unchanged(KEEP_MONTHLY),
-            unchanged(VERIFY_EVERY),
-            unchanged(FULL_EVERY),
+            },
+            Field { kind: YesNo, ..GROUP },
+            KEEP.reset_by("0", "--keep 0"),
+            KEEP_DAILY.reset_by("0", "--keep-daily 0"),
+            KEEP_WEEKLY.reset_by("0", "--keep-weekly 0"),
+            KEEP_MONTHLY.reset_by("0", "--keep-monthly 0"),
+            VERIFY_EVERY.reset_by("0", "--verify-every 0"),
+            FULL_EVERY.reset_by("0", "--full-every 0"),
         ],
         ..CHANGE
     },

@@ -1,7 +1,8 @@
 //! The actions on block targets.
 
-use super::definition::Kind::{List, NameFrom, OneOf, Secret, Switch, Text};
-use super::definition::{Action, DEFAULTS, Field, Then, optional, required};
+use super::definition::{Action, DEFAULTS, Then};
+use super::field::Kind::{List, NameFrom, OneOf, Secret, Switch, Text};
+use super::field::{Field, optional, required};
 
 const ON_TARGET: Action = Action {
     page: "/ui/targets/{target}",
@@ -64,8 +65,9 @@ pub(super) const ACTIONS: &[Action] = &[
                 "",
             ),
             SECRET,
-            optional("nodes", "Nodes", List, "--node", "unchanged"),
+            optional("nodes", "Nodes", List, "--node", "all storage nodes").reset_by("[]", "--any-node"),
         ],
+        current: "/targets/{target}",
         ..ON_TARGET
     },
     Action {

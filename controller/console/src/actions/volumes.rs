@@ -3,8 +3,9 @@
 use serde_json::json;
 use stor_api::name::TransportKind;
 
-use super::definition::Kind::{List, NameFrom, Number, OneOf, Properties, Size, Switch, Text};
-use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+use super::definition::{Action, DEFAULTS, Then};
+use super::field::Kind::{List, NameFrom, Number, OneOf, QuerySwitch, Size, Switch, Text};
+use super::field::{Field, fixed, optional, required};
 
 const ON_VOLUME: Action = Action {
     page: "/ui/volumes/{volume}",
@@ -95,47 +96,19 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_VOLUME
     },
     Action {
-        id: "volume-resize",
-        label: "Resize",
-        title: "Resize {volume}",
-        description: "A volume can grow while it is in use. It cannot shrink.",
-        operation: "volumes_change",
-        request: "PATCH /volumes/{volume}",
-        command: "volume resize {volume} {size_bytes}",
-        fields: &[required("size_bytes", "New size", Size, "", "20Gi")],
-        ..ON_VOLUME
-    },
-    Action {
-        id: "volume-properties",
-        label: "Set properties",
-        title: "Set properties of {volume}",
-        description: "Properties are labels for searching. KEY= without a value removes one.",
-        operation: "volumes_change",
-        request: "PATCH /volumes/{volume}",
-        command: "volume set {volume}",
+        id: "volume-detach-from",
+        label: "Detach",
+        title: "Detach {volume}",
+        description: "The devices are removed from the node. Unmount them there first.",
+        operation: "attachments_delete",
+        request: "DELETE /volumes/{volume}/attachments/{node}",
+        command: "volume detach {volume}",
         fields: &[required(
-            "properties",
-            "Properties",
-            Properties,
-            "--property",
-            "app=db,env=prod",
-        )],
-        ..ON_VOLUME
-    },
-    Action {
-        id: "volume-checksums",
-        label: "Set checksums",
-        title: "Set the checksums of {volume}",
-        description: "With checksums, every read is checked, and damage is repaired. The volume may be in use.",
-        operation: "volumes_checksums",
-        request: "POST /volumes/{volume}/checksums",
-        command: "volume set {volume}",
-        fields: &[required(
-            "checksums",
-            "Checksums",
-            OneOf(&["on", "off"]),
-            "--checksums",
-            "choose a setting",
+            "node",
+            "Node",
+            NameFrom("/nodes"),
+            "--node",
+            "choose a node",
         )],
         ..ON_VOLUME
     },
@@ -166,7 +139,7 @@ pub(super) const ACTIONS: &[Action] = &[
         request: "POST /volumes/{volume}/clone",
         command: "volume clone {volume} {name}",
         fields: &[NEW_NAME],
-        then: Then::Open("/ui/volumes?search={name}"),
+        then: Then::Open("/ui/volumes?search={name}&source={volume}"),
         ..ON_VOLUME
     },
     Action {
@@ -193,12 +166,31 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "volume-delete",
         label: "Delete",
         title: "Delete {volume}",
-        description: "All data on the volume is lost. This cannot be undone.",
+        description: "All data is lost. This cannot be undone.",
         operation: "volumes_delete",
         request: "DELETE /volumes/{volume}",
         command: "volume delete {volume}",
+        fields: &[optional(
+            "snapshots",
+            "Also delete the snapshots",
+            QuerySwitch,
+            "--snapshots",
+            "",
+        )],
         confirm: Some("{volume}"),
         then: Then::Open("/ui/volumes"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-retire",
+        label: "Delete volume, keep snapshots",
+        title: "Delete {volume} and keep its snapshots",
+        description: "The volume can no longer be attached, and is deleted with its last snapshot.",
+        operation: "volumes_retire",
+        request: "POST /volumes/{volume}/retire",
+        command: "volume delete {volume} --keep-snapshots",
+        confirm: Some("{volume}"),
+        then: Then::Open("/ui/snapshots"),
         ..ON_VOLUME
     },
     Action {

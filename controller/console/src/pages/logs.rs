@@ -9,6 +9,7 @@ use crate::session::Session;
 use crate::widgets::{self, text};
 
 const PAGE_SIZE: usize = 100;
+const TIME_FILTERS: [(&str, &str); 2] = [("since", "From (UTC)"), ("until", "Until (UTC)")];
 
 /// The newest events of `object`, or of the cluster if it is empty.
 pub(super) async fn recent_events(session: &Session, object: &str, limit: usize) -> api::Result<Vec<Event>> {
@@ -35,40 +36,88 @@ pub(super) async fn events_card(session: &Session, object: &str) -> api::Result<
     ))
 }
 
-fn page_query(session: &Session) -> String {
+fn page_query(session: &Session, filters: &[&str]) -> String {
     let after: u64 = session.query.get("after").parse().unwrap_or_default();
-    format!("newest_first=true&limit={PAGE_SIZE}&after={after}")
+    let mut query = format!("newest_first=true&limit={PAGE_SIZE}&after={after}");
+    for &name in filters {
+        let value = session.query.get(name);
+        // A browser sends a time without a zone, and the console's times are in UTC.
+        let zone = if TIME_FILTERS.iter().any(|(one, _)| *one == name) {
+            "Z"
+        } else {
+            ""
+        };
+        if !value.is_empty() {
+            query.extend(["&", name, "=", &encode(value), zone]);
+        }
+    }
+    query
 }
 
-fn pager(session: &Session, next: Option<&String>) -> Markup {
+/// The filters above the entries. They stay on the page if the API refuses one of them.
+fn filtered(session: &Session, title: &str, more_filters: &Markup, entries: api::Result<Markup>) -> Response {
+    let entries = match entries {
+        Err(problem) if [400, 422].contains(&problem.status) => Ok(widgets::problem(&problem)),
+        other => other,
+    };
+    let query = &session.query;
+    let content = entries.map(|entries| html! {
+        h1 { (title) }
+        section.card {
+            form.filters method="get" role="search" {
+                input type="search" name="text" value=(query.get("text")) aria-label="Search" placeholder="Search" autocomplete="off";
+                (more_filters)
+                @for (name, label) in TIME_FILTERS {
+                    label.switch { (label) input type="datetime-local" name=(name) value=(query.get(name)); }
+                }
+                noscript { button { "Search" } }
+            }
+            (entries)
+        }
+    });
+    session.page(title, content)
+}
+
+pub(super) fn pager(session: &Session, next: Option<&String>, [to_first, to_next]: [&str; 2]) -> Markup {
     html! { nav.pager aria-label="Pages" {
-        @if !session.query.get("after").is_empty() { a.button href=(session.query.query_with(&[("after", "")])) { "Newest" } }
-        @if let Some(next) = next { a.button href=(session.query.query_with(&[("after", next)])) { "Older" } }
+        @if !session.query.get("after").is_empty() { a.button href=(session.query.query_with(&[("after", "")])) { (to_first) } }
+        @if let Some(next) = next { a.button href=(session.query.query_with(&[("after", next)])) { (to_next) } }
     } }
 }
 
 pub(crate) async fn events(session: Session) -> Response {
     let object = session.query.get("object");
-    let path = format!("/events?{}&object={}", page_query(&session), encode(object));
-    let content = session.api.get(&path).await.map(|page: Page<Event>| html! {
-        h1 { "Events" @if !object.is_empty() { " of " (widgets::object(object)) } }
-        section.card { (widgets::events(&page.items, "No events are recorded.")) (pager(&session, page.next.as_ref())) }
+    let path = format!(
+        "/events?{}",
+        page_query(&session, &["object", "severity", "text", "since", "until"])
+    );
+    let entries = session.api.get(&path).await.map(|page: Page<Event>| {
+        html! {
+            (widgets::events(&page.items, "No events match."))
+            (pager(&session, page.next.as_ref(), ["Newest", "Older"]))
+        }
     });
-    session.page("Events", content)
+    let filters = html! {
+        select name="severity" aria-label="Severity" {
+            @for (value, label) in [("", "Any severity"), ("warning", "Warnings and errors"), ("error", "Errors")] {
+                option value=(value) selected[value == session.query.get("severity")] { (label) }
+            }
+        }
+        @if !object.is_empty() { label.switch { input type="checkbox" name="object" value=(object) checked; (text(object)) } }
+    };
+    filtered(&session, "Events", &filters, entries)
 }
 
 pub(crate) async fn audit(session: Session) -> Response {
-    let content = session.api.get(&format!("/audit?{}", page_query(&session))).await.map(|page: Page<Audited>| {
+    let path = format!("/audit?{}", page_query(&session, &["text", "since", "until"]));
+    let entries = session.api.get(&path).await.map(|page: Page<Audited>| {
         let rows = page.items.iter().map(|entry| {
             [widgets::time(&entry.time), text(&entry.who), text(&entry.origin), text(&entry.change), text(&entry.outcome), html! { code { (text(&entry.request)) } }]
         });
         html! {
-            h1 { "Audit log" }
-            section.card {
-                (widgets::table(["Time", "Actor", "From", "Change", "Outcome", "Request"], rows, "No changes are recorded."))
-                (pager(&session, page.next.as_ref()))
-            }
+            div.log { (widgets::table(["Time", "Actor", "From", "Change", "Outcome", "Request"], rows, "No changes match.")) }
+            (pager(&session, page.next.as_ref(), ["Newest", "Older"]))
         }
     });
-    session.page("Audit log", content)
+    filtered(&session, "Audit log", &html! {}, entries)
 }

@@ -2,11 +2,13 @@
 
 pub(crate) mod backups;
 pub(crate) mod logs;
+pub(crate) mod maintenance;
 pub(crate) mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod overview;
 pub(crate) mod schedules;
 pub(crate) mod settings;
+pub(crate) mod snapshots;
 pub(crate) mod targets;
 pub(crate) mod volume;
 pub(crate) mod volumes;

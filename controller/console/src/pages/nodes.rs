@@ -41,6 +41,7 @@ async fn list_content(session: &Session) -> api::Result<Markup> {
             html! { @for pool in pools { div.pool {
                 (text(&pool.name))
                 @if pool.state == PoolState::Ready { (widgets::capacity(pool.free_bytes, pool.capacity_bytes)) } @else { (badge(&pool.state)) }
+                (widgets::forecast(pool.full_in_seconds))
             } } },
             chips(transports.map(|one| &one.name)),
             widgets::properties(&node.properties),
@@ -87,9 +88,12 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
     };
     let params = [("node", name)];
     let buttons = html! {
-        (button(session, "node-properties", &params))
+        (button(session, "node-set", &params))
         @if is_storage { (button(session, if node.cordoned { "node-uncordon" } else { "node-cordon" }, &params)) }
         @if is_storage { (button(session, if node.leaving.is_some() { "node-undrain" } else { "node-drain" }, &params)) }
+        @if is_storage && node.state == NodeState::Offline && node.leaving != Some(NodeLeaving::Lost) {
+            (button(session, "node-lost", &params))
+        }
         (button(session, "node-delete", &params))
     };
     let facts = widgets::facts(&[
@@ -111,6 +115,9 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
     let events = logs::events_card(session, &format!("node/{name}")).await?;
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (state(&node)) }, buttons))
+        @for pool in pools.iter().filter(|pool| !pool.error.is_empty()) {
+            p.notice.bad { "Pool " (text(&pool.name)) ": " (widgets::sentence(&pool.error)) }
+        }
         div.columns { (card("Details", "", facts)) (card("Prerequisites", "", prerequisites(&node, &pools))) }
         @if is_storage { (card("Pools", button(session, "pool-create", &params), pool_table(session, &pools))) }
         @if let Some(disks) = disks { (card("Disks", "", disk_table(session, &disks))) }
@@ -151,18 +158,17 @@ fn prerequisites(node: &NodeDetails, pools: &[PoolDetails]) -> Markup {
 
 fn pool_table(session: &Session, pools: &[PoolDetails]) -> Markup {
     let rows = pools.iter().map(|pool| {
-        let tags = pool.tags.join(",");
-        let params = [("node", pool.node.as_str()), ("pool", &pool.name), ("tags", &tags)];
+        let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
         [
             html! { (text(&pool.name)) p.muted { (text(&pool.kind)) " " (text(&pool.dir)) } },
-            html! { (badge(&pool.state)) @if !pool.error.is_empty() { p.muted { (widgets::sentence(&pool.error)) } } },
-            widgets::capacity(pool.free_bytes, pool.capacity_bytes),
+            badge(&pool.state),
+            html! { (widgets::capacity(pool.free_bytes, pool.capacity_bytes)) (widgets::forecast(pool.full_in_seconds)) },
             bytes(pool.promised_bytes),
             number(pool.replicas),
-html! { (pool.checksum_errors) @if pool.checksum_errors > 0 { p.muted { (pool.checksum_repairs) " repaired" } } },
+            html! { (pool.checksum_errors) @if pool.checksum_errors > 0 { p.muted { (pool.checksum_repairs) " repaired" } } },
             chips(&pool.tags),
-            html! { (button(session, "pool-tags", &params))
-                @if !tags.is_empty() { (button(session, "pool-clear-tags", &params)) }
+            html! { (button(session, "pool-set", &params))
+                @if pool.state != PoolState::Ready { (button(session, "pool-replace", &params)) }
                 @if pool.checksum_errors > 0 { (button(session, "pool-clear-errors", &params)) }
             (button(session, "pool-delete", &params)) },
         ]

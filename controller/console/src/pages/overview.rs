@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, VolumeDetails, VolumeState};
+use stor_api::objects::{
+    Check, ClusterHistory, Health, IoReport, PoolDetails, Status, TenantDetails, VolumeDetails,
+};
 
 use super::{logs, settings};
 use crate::actions::button;
 use crate::session::Session;
-use crate::state::Console;
 use crate::volume_index::Summary;
 use crate::widgets::{self, card, link, number, table, text};
 use crate::{api, chart};
@@ -20,10 +20,10 @@ const ROWS: usize = 6;
 /// How long the health waits for the other parts of the page.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn page(State(console): State<Console>, session: Session) -> Response {
+pub(crate) async fn page(session: Session) -> Response {
     let content = match &session.identity.tenant {
         None => cluster(&session).await,
-        Some(tenant) => of_tenant(&console, &session, tenant).await,
+        Some(tenant) => of_tenant(&session, tenant).await,
     };
     session.page("Overview", content)
 }
@@ -32,46 +32,79 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
     let status: Status = session.api.get("/status").await?;
     // The health is shown even if the rest is slow or fails, which is most likely during an outage.
     let io_path = format!("/io?limit={ROWS}");
-    let (io, events, volumes) = tokio::join!(
+    let shows_day = session.query.get("range") == "24h";
+    let history = async {
+        if shows_day {
+            Some(within_limit(session.api.get::<ClusterHistory>("/history")).await)
+        } else {
+            None
+        }
+    };
+    let (io, events, running, node_pools, history) = tokio::join!(
         within_limit(session.api.get::<IoReport>(&io_path)),
         within_limit(logs::recent_events(session, "", ROWS)),
-        tokio::time::timeout(PART_TIMEOUT, volumes_in_progress(session, &status.work)),
+        running_work(session, &status),
+        within_limit(session.api.list::<PoolDetails>("/pools")),
+        history,
     );
-    let (tone, summary) = match status.health {
-        Health::Ok => ("good", "The cluster is healthy"),
-        Health::Warn => ("warn", "The cluster needs attention"),
-        Health::Err => ("bad", "The cluster has errors"),
-    };
+    let node_pools = node_pools.unwrap_or_default();
     let (nodes, controllers) = (&status.nodes, &status.controllers);
     let online = controllers.iter().filter(|one| one.online).count() as u64;
     let healthy = status.volumes.get("healthy").copied().unwrap_or_default();
     let pools = status.pools.iter().map(|pool| {
+let parts = node_pools.iter().filter(|one| one.name == pool.name);
+let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node))).min();
         [
             text(&pool.name),
             number(pool.nodes),
-            widgets::capacity(pool.free_bytes, pool.capacity_bytes),
+            html! {
+                (widgets::capacity(pool.free_bytes, pool.capacity_bytes))
+                @if let Some((seconds, node)) = first_full { (link("node", node)) " " (widgets::forecast(Some(seconds))) }
+            },
         ]
     });
     Ok(html! {
         (widgets::heading("Overview", button(session, "volume-create", &[])))
-        section class={ "health " (tone) } {
-            h2 { (summary) span.code { (widgets::word(&status.health)) } }
-            @for one in &status.checks { (check(one)) }
-        }
+        (health(&status, "The cluster"))
         div.tiles {
             (tile("/ui/volumes", healthy, status.volumes.values().sum(), "volumes healthy"))
             (tile("/ui/nodes", nodes.storage_online, nodes.storage, "storage nodes online"))
             (tile("/ui/nodes", nodes.diskless_online, nodes.diskless, "diskless nodes online"))
             (tile("/ui/controllers", online, controllers.len() as u64, "controllers online"))
         }
-        (or_problem(&io, chart::all))
+        nav.buttons aria-label="Time range" {
+            a.button href="/ui" aria-current=[(!shows_day).then_some("true")] { "5 minutes" }
+            a.button href="/ui?range=24h" aria-current=[shows_day.then_some("true")] { "24 hours" }
+        }
+        @if let Some(history) = &history { (or_problem(history, chart::history)) } @else { (or_problem(&io, chart::all)) }
         div.columns {
             (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
             @if let Ok(io) = &io { (busiest(io)) }
         }
-        (card("Running work", "", work(&status.work, &volumes.unwrap_or_default())))
+        (running)
         (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
     })
+}
+
+fn health(status: &Status, subject: &str) -> Markup {
+    let (tone, summary) = match status.health {
+        Health::Ok => ("good", "is healthy"),
+        Health::Warn => ("warn", "needs attention"),
+        Health::Err => ("bad", "has errors"),
+    };
+    html! { section class={ "health " (tone) } {
+        h2 { (subject) " " (summary) span.code { (widgets::word(&status.health)) } }
+        @for one in &status.checks { (check(one)) }
+    } }
+}
+
+pub(super) async fn running_work(session: &Session, status: &Status) -> Markup {
+    let volumes = tokio::time::timeout(PART_TIMEOUT, volumes_in_progress(session, &status.work)).await;
+    card(
+        "Running work",
+        "",
+        work(&status.work, &volumes.unwrap_or_default()),
+    )
 }
 
 /// The first volumes for which the status reports a resync or a scrub. Its lines for these have the form
@@ -107,36 +140,34 @@ fn or_problem<T>(part: &api::Result<T>, render: impl FnOnce(&T) -> Markup) -> Ma
         .map_or_else(|problem| widgets::problem(problem), render)
 }
 
-/// A tenant may not read the cluster's status, so its health is that of its volumes.
-async fn of_tenant(console: &Console, session: &Session, name: &String) -> api::Result<Markup> {
-    let tenant: Tenant = session
+async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
+    let tenant: TenantDetails = session
         .api
         .get(&format!("/tenants/{}", api::encode(name)))
         .await?;
     let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
-    let pools: Vec<Pool> = session.api.list("/pools").await?;
-    let volumes = console.volumes.get(&session.api, Some(name), false).await?;
-    let is_impaired = |volume: &&Summary| {
-        !matches!(
-            volume.state,
-            VolumeState::Healthy | VolumeState::Creating | VolumeState::Deleting
+    let pools: Vec<PoolDetails> = session.api.list("/pools").await?;
+    // A leader of an older release has no status for tenants.
+    let (summary, running) = if session.may("controllers_status") {
+        let status: Status = session.api.get("/status").await?;
+        (
+            health(&status, "Your storage"),
+            running_work(session, &status).await,
         )
+    } else {
+        (html! {}, html! {})
     };
-    let impaired: Vec<&Summary> = volumes.iter().filter(is_impaired).collect();
     let [size, count, snapshots] = settings::quotas(&tenant);
     let pools: std::collections::BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
     Ok(html! {
         (widgets::heading("Overview", button(session, "volume-create", &[])))
-        section.health.good[impaired.is_empty()].warn[!impaired.is_empty()] {
-            h2 { @if impaired.is_empty() { "Your volumes are healthy" } @else { "Volumes that need attention: " (impaired.len()) } }
-            @for volume in impaired.iter().take(ROWS) { p { (link("volume", &volume.name)) " " (widgets::badge(&volume.state)) } }
-        }
+        (summary)
         (chart::all(&io))
         div.columns {
-            (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools))])))
+            (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools)), ("I/O ceiling", widgets::limits(&tenant.ceiling))])))
             (busiest(&io))
         }
-        (card("Running work", "", work(&[], &volumes)))
+        (running)
     })
 }
 
@@ -201,7 +232,7 @@ fn work(descriptions: &[String], volumes: &[Summary]) -> Markup {
         .collect();
     html! {
         @if descriptions.is_empty() || !rows.is_empty() {
-            (table(["Volume", "Operation", "Progress"], rows, "No resync, scrub or other work is running."))
+            (table(["Volume", "Operation", "Progress"], rows, "No resync or scrub is running."))
         }
         ul.steps {
             @for description in descriptions.iter().take(ROWS) { li { (widgets::sentence(description)) } }

@@ -1,9 +1,9 @@
-//! The lists of classes, tenants, tokens and controllers.
+//! The lists of classes, tenants, tokens, sessions, webhooks and controllers.
 
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{ClassDetails, Controller, ControllerRole, Tenant, Token};
+use stor_api::objects::{ClassDetails, Controller, ControllerRole, Tenant, TenantDetails, Token, Webhook};
 use stor_api::size;
 
 use crate::actions::button;
@@ -45,12 +45,18 @@ pub(crate) async fn classes(session: Session) -> Response {
             "Spread over",
             "Locality",
             "Transport",
+            "I/O ceiling",
             ">Volumes",
             ">",
         ],
         empty: "No classes yet. A class saves the replica count and placement rules for new volumes.",
     };
-    let row = |ClassDetails { spec, volumes, .. }: &ClassDetails| {
+    let row = |ClassDetails {
+                   spec,
+                   volumes,
+                   ceiling,
+                   ..
+               }: &ClassDetails| {
         [
             text(&spec.name),
             number(spec.replicas),
@@ -59,8 +65,9 @@ pub(crate) async fn classes(session: Session) -> Response {
             optional(spec.spread.as_ref()),
             optional(spec.locality.map(|locality| locality.to_string()).as_ref()),
             optional(spec.transport.as_ref()),
+            widgets::limits(ceiling),
             html! { a href={ "/ui/volumes?class=" (spec.name) } { (volumes) } },
-            button(&session, "class-delete", &[("class", &spec.name)]),
+            html! { @for id in ["class-set", "class-ceiling", "class-delete"] { (button(&session, id, &[("class", &spec.name)])) } },
         ]
     };
     list.page(&session, row).await
@@ -87,18 +94,27 @@ pub(crate) async fn tenants(session: Session) -> Response {
         title: "Tenants",
         path: "/tenants",
         create: "tenant-create",
-        columns: ["Name", "Size", "Volumes", "Snapshots", ">Nodes", ">"],
+        columns: [
+            "Name",
+            "Size",
+            "Volumes",
+            "Snapshots",
+            "I/O ceiling",
+            ">Nodes",
+            ">",
+        ],
         empty: "No tenants yet. Give each Kubernetes cluster or team its own tenant, with quotas.",
     };
-    let row = |tenant: &Tenant| {
+    let row = |tenant: &TenantDetails| {
         let [size, volumes, snapshots] = quotas(tenant);
         let params = [("tenant", tenant.name.as_str()), ("role", "tenant")];
-        let buttons = html! { @for id in ["tenant-quota", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } };
+        let buttons = html! { @for id in ["tenant-set", "tenant-ceiling", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } };
         [
             html! { a href={ "/ui/volumes?tenant=" (tenant.name) } { (tenant.name) } },
             size,
             volumes,
             snapshots,
+            widgets::limits(&tenant.ceiling),
             number(tenant.nodes),
             buttons,
         ]
@@ -146,7 +162,34 @@ pub(crate) async fn sessions(session: Session) -> Response {
             text(&one.kind),
             widgets::time(&one.created),
             widgets::time(&one.expires_at),
-            button(&session, "session-delete", &[("session", &one.id)]),
+            button(
+                &session,
+                "session-delete",
+                &[("session", &one.id), ("user", &one.user)],
+            ),
+        ]
+    };
+    list.page(&session, row).await
+}
+
+pub(crate) async fn webhooks(session: Session) -> Response {
+    let list = List {
+        title: "Webhooks",
+        path: "/webhooks",
+        create: "webhook-create",
+        columns: ["Name", "Receiver", "Lowest severity", "Last delivery", ">"],
+        empty: "No webhooks yet. A webhook reports health checks that appear or clear.",
+    };
+    let row = |webhook: &Webhook| {
+        [
+            text(&webhook.name),
+            text(&webhook.origin),
+            text(widgets::word(&webhook.min_severity)),
+            html! { @if let Some(last) = &webhook.last_delivery {
+                (badge(&if last.delivered { "delivered" } else { "failed" })) " " (widgets::age(&last.time))
+                p.muted { (text(&last.result)) }
+            } },
+            html! { @for id in ["webhook-test", "webhook-delete"] { (button(&session, id, &[("webhook", &webhook.name)])) } },
         ]
     };
     list.page(&session, row).await
@@ -171,7 +214,8 @@ pub(crate) async fn controllers(session: Session) -> Response {
     let row = |controller: &Controller| {
         let can_lead = controller.online && controller.role == ControllerRole::Follower;
         [
-            text(&controller.name),
+            // The script offers these links when its own controller fails.
+            html! { a data-console[controller.online] href={ (widgets::controller_url(controller)) "/ui" } { (text(&controller.name)) } },
             badge(&controller.role),
             badge(&if controller.online { "online" } else { "offline" }),
             text(&controller.api_address),

@@ -4,12 +4,11 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{
-    Attachment, AttachmentRole, IoReport, Replica, SnapshotCopyState, SnapshotDetails, Volume, VolumeDetails,
+    Attachment, AttachmentRole, IoReport, Replica, ScrubState, SnapshotDetails, Volume, VolumeDetails,
     VolumeState,
 };
-use stor_api::size;
 
-use super::{backups, logs};
+use super::{backups, logs, snapshots};
 use crate::actions::button;
 use crate::api::{self, encode};
 use crate::chart;
@@ -34,6 +33,11 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     };
     let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "backup-create", protection, "volume-delete"] { (button(session, id, &params)) } };
     let state = word(&volume.state);
+    let offer = |ids: &[&str]| html! { @for id in ids { (button(session, id, &params)) } };
+    let snapshot_buttons = html! {
+        (offer(&["snapshot-create"]))
+        @if !snapshots.is_empty() && !volume.retired { (offer(&["volume-retire"])) }
+    };
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
         @if !volume.reason.is_empty() && volume.state != VolumeState::Healthy {
@@ -47,12 +51,12 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         }
         (damage(session, &volume))
         div.columns.wide-first {
-            (card("Attachments and replicas", button(session, "replica-add", &params), diagram(session, &volume)))
-            (card("Details", html! { @for id in ["volume-checksums", "volume-properties"] { (button(session, id, &params)) } }, details(&volume)))
+            (card("Attachments and replicas", offer(&["replica-add", "volume-replicas", "volume-min-in-sync"]), diagram(session, &volume)))
+            (card("Details", offer(&["volume-class", "volume-limits", "volume-checksums", "volume-properties"]), details(&volume)))
         }
-        (card("Backups", "", backup_facts(session, &volume)))
+        div.columns { (card("Backups", "", backup_facts(session, &volume))) (scrub(session, &volume)) }
         (chart::all(&io))
-        (card("Snapshots", button(session, "snapshot-create", &params), snapshot_table(session, &snapshots)))
+        (card("Snapshots", snapshot_buttons, snapshots::table(session, &snapshots, false)))
         (card("Export", html! {}, html! {
             p.muted { "Write the volume to a raw, qcow2 or VMDK image. It may stay in use." }
             (widgets::command(&format!("storctl volume export {0} {0}.img", volume.name)))
@@ -72,6 +76,31 @@ fn backup_facts(session: &Session, volume: &VolumeDetails) -> Markup {
         @if volume.schedules.is_empty() { "None" }
     };
     widgets::facts(&[("Last backup", last), ("Schedules", schedules)])
+}
+
+fn scrub(session: &Session, volume: &Volume) -> Markup {
+    let is_running = volume
+        .scrub
+        .as_ref()
+        .is_some_and(|scrub| scrub.state == ScrubState::Running);
+    let action = if is_running {
+        "scrub-cancel"
+    } else {
+        "volume-scrub"
+    };
+    let content = html! { @if let Some(scrub) = &volume.scrub {
+        @if is_running { (widgets::progress(scrub.percent)) }
+        p {
+            (word(&scrub.state)) ", " (scrub.found) " mismatches, " (scrub.mended) " repaired "
+            @if let Some(time) = &scrub.ended { (widgets::age(time)) }
+        }
+        @if !scrub.reason.is_empty() { p.muted { (widgets::sentence(&scrub.reason)) } }
+    } @else { p.muted { "Never scrubbed." } } };
+    card(
+        "Scrub",
+        button(session, action, &[("volume", &volume.name)]),
+        content,
+    )
 }
 
 fn damage(session: &Session, volume: &VolumeDetails) -> Markup {
@@ -145,10 +174,6 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
 }
 
 fn details(volume: &VolumeDetails) -> Markup {
-    let limits = &volume.limits;
-    let bandwidth = limits
-        .bytes_per_second
-        .map(|bytes| format!("{}/s", size::format(bytes)));
     widgets::facts(&[
         (
             "Size",
@@ -181,45 +206,17 @@ fn details(volume: &VolumeDetails) -> Markup {
         ),
         ("Tenant", optional(volume.tenant.as_ref())),
         ("Minimum in sync", widgets::number(volume.min_in_sync)),
+        ("Rate limit", widgets::limits(&volume.limits)),
         (
-            "Rate limit",
-            widgets::chips(
-                limits
-                    .iops
-                    .map(|iops| format!("{iops} IOPS"))
-                    .into_iter()
-                    .chain(bandwidth),
-            ),
-        ),
-        (
-            "Scrub",
-            html! { @if let Some(scrub) = &volume.scrub { (word(&scrub.state)) ", " (scrub.found) " mismatches" } },
+            "Limit with ceilings",
+            volume
+                .effective_limits
+                .as_ref()
+                .map(widgets::limits)
+                .unwrap_or_default(),
         ),
         ("Properties", widgets::properties(&volume.properties)),
         ("Created", widgets::time(&volume.created)),
         ("Id", html! { code { (volume.id) } }),
     ])
-}
-
-fn snapshot_table(session: &Session, snapshots: &[SnapshotDetails]) -> Markup {
-    let rows = snapshots.iter().map(|snapshot| {
-        let params = [("volume", snapshot.volume.as_str()), ("snapshot", &snapshot.name)];
-        let present = snapshot.copies.iter().filter(|one| one.state == SnapshotCopyState::Present).count();
-        [
-            html! { (text(&snapshot.name)) @if let Some(freeze) = snapshot.freeze { " " span.muted { (freeze.describe()) } } },
-            html! { (badge(&snapshot.state)) " " (widgets::sentence(&snapshot.reason)) },
-            bytes(snapshot.size_bytes),
-            html! { (present) " of " (snapshot.wanted_copies) },
-            widgets::time(&snapshot.created),
-            html! {
-                (button(session, "snapshot-backup", &[("volume", &snapshot.volume), ("name", &snapshot.name)]))
-                @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) }
-            },
-        ]
-    });
-    widgets::table(
-        ["Name", "State", ">Size", ">Replicas", "Created", ">"],
-        rows,
-        "No snapshots. Take one before a risky change, to be able to roll back.",
-    )
 }

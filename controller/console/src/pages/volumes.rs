@@ -5,14 +5,14 @@ use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::VolumeState;
 
-use crate::actions::button;
-use crate::params::Params;
+use crate::actions::{self, button};
+use crate::params::{Params, SELECTION};
 use crate::session::Session;
 use crate::state::Console;
 use crate::volume_index::Summary;
 use crate::widgets::{self, link, text};
 
-const PAGE_SIZE: usize = 50;
+const PAGE_SIZE: usize = actions::MAX_SELECTED;
 
 /// The states, worst first.
 const STATES: [VolumeState; 8] = [
@@ -38,12 +38,14 @@ pub(crate) async fn page(State(console): State<Console>, session: Session) -> Re
         .volumes
         .get(&session.api, session.identity.tenant.as_ref(), has_changed)
         .await;
+    let can_select = session.may("volumes_change");
     let content = volumes.map(|volumes| {
         html! {
             (widgets::heading("Volumes", button(&session, "volume-create", &[])))
             section.card {
                 (filters(&session.query))
-                div #results { (results(&volumes, &session.query)) }
+                @if can_select { (actions::selection_form(&session)) }
+                div #results { (results(&volumes, &session.query, can_select)) }
             }
             (widgets::card("Import", html! {}, html! {
                 p.muted { "Create a volume from a raw, qcow2 or VMDK image, or from a block device." }
@@ -79,6 +81,8 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
     match query.get("sort").trim_start_matches('-') {
         "state" => selected.sort_by_key(|volume| STATES.iter().position(|state| *state == volume.state)),
         "size" => selected.sort_by_key(|volume| volume.size_bytes),
+        "allocated" => selected.sort_by_key(|volume| volume.allocated_bytes),
+        "claim" => selected.sort_by_key(|volume| &volume.claim),
         "class" => selected.sort_by_key(|volume| &volume.class),
         "tenant" => selected.sort_by_key(|volume| &volume.tenant),
         "last backup" => selected.sort_by_key(|volume| volume.last_backup),
@@ -133,23 +137,33 @@ fn filters(query: &Params) -> Markup {
     }
 }
 
-fn results(volumes: &[Summary], query: &Params) -> Markup {
+fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
+    // A clone exists only once the snapshot of its source is ready.
+    let (source, clone) = (query.get("source"), query.get("search"));
+    if !source.is_empty() && !volumes.iter().any(|volume| volume.name == clone) {
+        return html! { p.empty {
+            "Waiting for the clone " (text(clone)) ". The snapshots of " (link("volume", source)) " show its progress or failure."
+        } };
+    }
     let selected = select(volumes, query);
     let pages = selected.len().div_ceil(PAGE_SIZE).max(1);
     let page = query.get("page").parse().unwrap_or(1).clamp(1, pages);
     let first = (page - 1) * PAGE_SIZE;
     let rows = selected.iter().skip(first).take(PAGE_SIZE).map(|volume| {
         [
-            link("volume", &volume.name),
+            html! {
+                @if can_select { input type="checkbox" form="selection" name=(SELECTION) value=(volume.name) aria-label={ "Select " (volume.name) }; }
+                (link("volume", &volume.name))
+            },
             widgets::badge(&volume.state),
-            widgets::bytes(volume.size_bytes),
+            text(&volume.claim), widgets::bytes(volume.size_bytes), widgets::bytes(volume.allocated_bytes),
             html! { (volume.in_sync) " of " (volume.replicas) },
             html! { @for node in &volume.attached { (link("node", node)) " " } },
             text(&volume.class),
             text(&volume.tenant),
             last_backup(volume),
             widgets::chips(&volume.schedules),
-            widgets::time(&volume.created),
+            widgets::age(&volume.created),
         ]
     });
     let sortable = |title: &str| {
@@ -164,13 +178,18 @@ fn results(volumes: &[Summary], query: &Params) -> Markup {
         };
         (
             html! { a href=(query.query_with(&[("sort", &next), ("page", "")])) { (title) (arrow) } },
-            title == "Size",
+            ["Size", "Allocated"].contains(&title),
         )
     };
     let titles = [
-        sortable("Name"),
+        (
+            html! { @if can_select { input #select-all type="checkbox" aria-label="Select all"; } (sortable("Name").0) },
+            false,
+        ),
         sortable("State"),
+        sortable("Claim"),
         sortable("Size"),
+        sortable("Allocated"),
         (text("In sync"), true),
         (text("Attached to"), false),
         sortable("Class"),
@@ -208,6 +227,8 @@ mod tests {
                 VolumeState::Healthy
             },
             size_bytes: (index % 100) << 20,
+            allocated_bytes: 0,
+            claim: String::new(),
             in_sync: 2,
             replicas: 2,
             attached: Vec::new(),
@@ -249,8 +270,15 @@ mod tests {
     }
 
     #[test]
+    fn a_clone_is_awaited_until_it_exists() {
+        let page = |query: &[u8]| results(&volumes(), &Params::parse(query), true).into_string();
+        assert!(page(b"search=copy&source=v00001").contains("Waiting for the clone copy"));
+        assert!(page(b"search=v00002&source=v00001").contains("1–1 of 1"));
+    }
+
+    #[test]
     fn a_page_past_the_end_is_the_last_page() {
-        let page = results(&volumes(), &Params::parse(b"page=999")).into_string();
+        let page = results(&volumes(), &Params::parse(b"page=999"), true).into_string();
         assert_eq!(page.matches("/ui/volumes/").count(), PAGE_SIZE);
         assert!(page.contains("9951–10000 of 10000") && !page.contains("Next"));
     }

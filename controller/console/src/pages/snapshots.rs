@@ -1,0 +1,65 @@
+//! The snapshots of one volume, or of all.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::{Page, SnapshotCopyState, SnapshotDetails};
+
+use crate::actions::button;
+use crate::api::encode;
+use crate::session::Session;
+use crate::widgets::{self, badge, bytes, link, text};
+
+const PAGE_SIZE: usize = 50;
+
+pub(crate) async fn page(session: Session) -> Response {
+    let path = format!(
+        "/snapshots?limit={PAGE_SIZE}&after={}",
+        encode(session.query.get("after"))
+    );
+    let content = session.api.get(&path).await.map(|page: Page<SnapshotDetails>| {
+        html! {
+            h1 { "Snapshots" }
+            section.card {
+                (table(&session, &page.items, true))
+                (super::logs::pager(&session, page.next.as_ref(), ["First", "Next"]))
+            }
+        }
+    });
+    session.page("Snapshots", content)
+}
+
+pub(super) fn table(session: &Session, snapshots: &[SnapshotDetails], names_volume: bool) -> Markup {
+    let rows = snapshots.iter().map(|snapshot| {
+        let params = [("volume", snapshot.volume.as_str()), ("snapshot", &snapshot.name)];
+        let present = snapshot.copies.iter().filter(|one| one.state == SnapshotCopyState::Present).count();
+        [
+            html! {
+                @if names_volume { (link("volume", &snapshot.volume)) "@" }
+                (text(&snapshot.name))
+                @if let Some(freeze) = snapshot.freeze { " " span.muted { (freeze.describe()) } }
+            },
+            html! { (badge(&snapshot.state)) " " (widgets::sentence(&snapshot.reason)) },
+            snapshot.copies.iter().filter_map(|one| one.allocated_bytes).max().map(bytes).unwrap_or_default(),
+            bytes(snapshot.size_bytes),
+            html! { (present) " of " (snapshot.wanted_copies) },
+            widgets::time(&snapshot.created),
+            html! {
+                (button(session, "snapshot-backup", &[("volume", &snapshot.volume), ("name", &snapshot.name)]))
+                @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) }
+            },
+        ]
+    });
+    widgets::table(
+        [
+            "Name",
+            "State",
+            ">Allocated",
+            ">Volume size",
+            ">Replicas",
+            "Created",
+            ">",
+        ],
+        rows,
+        "No snapshots. Take one before a risky change, to be able to roll back.",
+    )
+}
