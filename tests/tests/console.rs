@@ -7,30 +7,32 @@ use anyhow::{Context as _, ensure};
 use stor_tests::{cluster, wait};
 
 fn run_script(name: &str) -> anyhow::Result<()> {
-    cluster::with(|cluster| {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../controller/console/browser-tests")
-            .join(name);
-        let link = wait::that(wait::LONG, "quickstart prints a login link", || {
-            let welcome = cluster.quickstart_output();
-            let link = welcome
-                .split_whitespace()
-                .find(|word| word.contains("/ui/login?link="));
-            Ok(link.map(ToOwned::to_owned).ok_or(welcome))
-        })?;
-        let path = std::env::var("PATH")?;
-        let status = Command::new("node")
-            .arg(script)
-            .env("PATH", format!("{}:{path}", cluster.program("").display()))
-            .env("STOR_URL", format!("https://127.0.0.1:{}", cluster.port("c1")?))
-            .env("STOR_TOKEN_FILE", cluster.dir().join("admin.token"))
-            .env("STOR_TEST_DIRECTORY", cluster.dir())
-            .env("STOR_TEST_LOGIN_LINK", link)
-            .status()
-            .context("cannot run node; tests/install-tools installs it")?;
-        ensure!(status.success(), "{name} failed");
-        Ok(())
-    })
+    cluster::with(|cluster| run_on(cluster, name))
+}
+
+fn run_on(cluster: &cluster::Cluster, name: &str) -> anyhow::Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../controller/console/browser-tests")
+        .join(name);
+    let link = wait::that(wait::LONG, "quickstart prints a login link", || {
+        let welcome = cluster.quickstart_output();
+        let link = welcome
+            .split_whitespace()
+            .find(|word| word.contains("/ui/login?link="));
+        Ok(link.map(ToOwned::to_owned).ok_or(welcome))
+    })?;
+    let path = std::env::var("PATH")?;
+    let status = Command::new("node")
+        .arg(script)
+        .env("PATH", format!("{}:{path}", cluster.program("").display()))
+        .env("STOR_URL", format!("https://127.0.0.1:{}", cluster.port("c1")?))
+        .env("STOR_TOKEN_FILE", cluster.dir().join("admin.token"))
+        .env("STOR_TEST_DIRECTORY", cluster.dir())
+        .env("STOR_TEST_LOGIN_LINK", link)
+        .status()
+        .context("cannot run node; tests/install-tools installs it")?;
+    ensure!(status.success(), "{name} failed");
+    Ok(())
 }
 
 #[test]
@@ -46,4 +48,29 @@ fn pages_follow_failures_and_recovery() -> anyhow::Result<()> {
 #[test]
 fn every_page_and_form_renders() -> anyhow::Result<()> {
     run_script("tour.mjs")
+}
+
+#[test]
+fn login_through_an_openid_provider() -> anyhow::Result<()> {
+    run_script("login.mjs")
+}
+
+#[test]
+fn forms_change_only_what_was_edited() -> anyhow::Result<()> {
+    run_script("edit.mjs")
+}
+
+#[test]
+fn actions_on_several_volumes() -> anyhow::Result<()> {
+    run_script("bulk.mjs")
+}
+
+#[test]
+fn maintenance_shows_its_progress() -> anyhow::Result<()> {
+    run_script("maintenance.mjs")
+}
+
+#[test]
+fn another_controller_is_offered() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| run_on(cluster, "controllers.mjs"))
 }

@@ -2,28 +2,12 @@
 // and shows a command that storctl accepts. With STOR_SCREENSHOTS=DIR, it saves each page in both themes.
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
-import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
+import { act, adminToken, directory, follow, inspect, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
-const WIDE = { width: 1360, height: 800 };
+const LISTS = ["", "/volumes", "/snapshots", "/nodes", "/nodes/s1", "/maintenance", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/sessions", "/webhooks", "/controllers", "/events", "/audit"];
 /** Valid values for the placeholders that storctl would reject. */
 const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on", PROTOCOL: "iscsi" };
 const forms = new Map();
-
-async function inspect(page, name) {
-  const save = async (variant) => {
-    const path = `${process.env.STOR_SCREENSHOTS}/${name}-${variant}.png`;
-    if (process.env.STOR_SCREENSHOTS) await page.screenshot({ path, fullPage: true });
-  };
-  for (const colorScheme of ["dark", "light"]) {
-    await page.emulateMedia({ colorScheme });
-    await save(colorScheme);
-  }
-  await page.setViewportSize({ width: 390, height: 800 });
-  await save("narrow");
-  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
-  await page.setViewportSize(WIDE);
-}
 
 async function visit(page, stage, paths) {
   for (const path of paths) {
@@ -72,21 +56,21 @@ async function protect(page) {
   await sees(page, "tr", /orders-db.*none/s);
 }
 
-/** Demotes and deletes `shop`. A standby with the same volume ID then takes over, as another cluster's would. */
+/** Demotes, promotes and deletes `shop`. A standby with the same volume ID then takes over, as another cluster's would. */
 async function mirror(page) {
   await page.goto("/ui/mirrors");
   await act(page, "Demote", { Schedule: "offsite" });
   await sees(page, "tr", /shop\s*standby.*ago/s);
   await visit(page, "standby", ["/mirrors", "/volumes/shop", "/mirrors/shop"]);
+  await act(page, "Promote");
+  await sees(page, ".command", "kind: PersistentVolumeClaim");
+  await page.goto("/ui/mirrors/shop");
+  await sees(page, "h1", "shop primary");
   await act(page, "Delete", { "To confirm": "shop" });
   await sees(page, ".empty", "No mirrors");
   shell("storctl volume delete shop --snapshots --yes");
   await act(page, "Create mirror", { Name: "shop", Remote: "nas", Source: "shop", Warn: "1h" });
   await sees(page, "h1", "shop standby");
-  await act(page, "Promote");
-  await sees(page, ".command", "kind: PersistentVolumeClaim");
-  await act(page, "Demote", { Volumes: "shop" });
-  await sees(page, "tr", /shop\s*standby/);
   await page.goto("/ui/actions/mirror-force?names=shop");
   await sees(page, "#preview .steps", /shop.*(old|ago)/);
   await inspect(page, "standby-force");
@@ -107,24 +91,21 @@ async function populate(page) {
   await inspect(page, "secret");
   const tenantToken = await page.innerText(".command code");
   await page.goto("/ui/nodes/s1");
-  await act(page, "Set tags", { Tags: "ssd, fast" });
-  await sees(page, "td .chip", "fast");
-  await act(page, "Clear tags");
-  await page.getByRole("link", { name: "Set tags" }).waitFor();
-  assert.equal(await page.locator("td .chip").count(), 0);
   shell(`mkdir '${directory}/extra'`);
   await act(page, "Create pool in a directory", { "Pool name": "extra", Directory: `${directory}/extra` });
   await sees(page, "tr", /extra.*ready/s);
   await act(page, "Delete", { "To confirm": "extra" }, page.locator("tr", { hasText: "extra" }));
   await page.goto("/ui/nodes");
   await act(page, "Add diskless node", { Name: "k2", "Host name": "127.0.0.22" });
+  await sees(page, ".command", /storctl join https:.* --role client --name k2 --address 127.0.0.22/);
   await sees(page, ".command", "stor-satellite run --node k2");
+  await inspect(page, "join");
   await page.goto("/ui/nodes/k2");
   await act(page, "Delete", { "To confirm": "k2" });
   await sees(page, "h1", "Nodes");
   shell(`for n in 1 2 3; do storctl node set s$n --property zone=z$n; done
     storctl volume create orders-db 20Gi --class gold && storctl volume set orders-db --property app=orders,env=prod
-    storctl volume create kc1.logs 10Gi --tenant kc1 && storctl volume create scratch 1Gi --replicas 1`);
+    storctl volume create kc1.logs 10Gi --tenant kc1 --replicas 3 && storctl volume create scratch 1Gi --replicas 1`);
   await page.goto("/ui/volumes/scratch");
   await act(page, "Resize", { "New size": "2Gi" });
   await sees(page, "dl", "2.0 GiB");
@@ -147,8 +128,18 @@ async function populate(page) {
   return { load, tenantToken };
 }
 
+async function readCharts(page) {
+  await sees(page, ".axis.times", /\d\d:\d\d:\d\dZ/);
+  await page.getByRole("img", { name: "Chart: Throughput" }).hover();
+  await sees(page, "#reading span", /\d\dZ\sRead .*B\/s\sWrite .*B\/s/);
+  await follow(page, "24 hours");
+  await sees(page, "[aria-current=true]", "24 hours");
+  await sees(page, ".chart", "Latency");
+  await inspect(page, "day");
+}
+
 await withBrowser(async (open) => {
-  const page = await open({ viewport: WIDE });
+  const page = await open();
   await page.goto("/ui");
   await inspect(page, "login");
   await logIn(page, adminToken);
@@ -161,6 +152,10 @@ await withBrowser(async (open) => {
     await visit(page, "full", [...LISTS, "/backups/nas", "/schedules/offsite", "/mirrors/shop", "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
     // Only a bucket has a link to this form.
     forms.set("remote-connection", "/ui/actions/remote-connection?remote=nas&no_proxy=on&no_ca_certificates=on&virtual_hosted=no");
+    // These have links only during a failure or other work.
+    for (const id of ["node-lost", "pool-replace", "scrub-cancel", "rebalance-cancel", "engine-rollback", "volume-detach-from"]) {
+      forms.set(id, `/ui/actions/${id}?node=s1&pool=main&volume=scratch`);
+    }
     for (const [id, link] of forms) {
       assert.equal((await page.goto(link)).status(), 200, link);
       await inspect(page, `action-${id}`);
@@ -172,11 +167,18 @@ await withBrowser(async (open) => {
     }
     assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
     await visit(page, "busy", [""]);
-    await visit(await logIn(await open({ viewport: WIDE }), tenantToken), "tenant", ["", "/volumes", "/nodes", "/backups", "/backups/nas", "/volumes/kc1.logs"]);
+    await readCharts(page);
+    const tenant = await logIn(await open(), tenantToken);
+    await sees(tenant, ".health", "Your storage is healthy");
+    await visit(tenant, "tenant", ["", "/volumes", "/snapshots", "/nodes", "/backups", "/backups/nas", "/volumes/kc1.logs"]);
     kill("s1");
     await page.goto("/ui/volumes/orders-db");
     await sees(page, "h1", "degraded");
     await visit(page, "degraded", ["", "/nodes/s1", "/volumes/orders-db"]);
+    await tenant.goto("/ui");
+    await sees(tenant, ".health .check", /VOLUME_DEGRADED.*kc1.logs/s);
+    assert.doesNotMatch(await tenant.innerText("main"), /orders-db|NODE_OFFLINE/);
+    await inspect(tenant, "tenant-degraded");
     start("s1");
   } finally {
     load.kill("SIGKILL");
