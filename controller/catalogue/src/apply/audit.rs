@@ -9,6 +9,9 @@ use crate::outcome::{Outcome, Reply};
 use crate::query::integer;
 use crate::sql;
 
+/// Maximum number of logins and logouts in the log. A viewer could otherwise displace all changes.
+const MAX_LOGIN_ENTRIES: u32 = 2000;
+
 impl Apply<'_> {
     /// Records a requested change and its outcome. Commands that changed nothing and rejected commands of
     /// tenants are not recorded, because a client that repeats them could push all other entries out of the
@@ -37,7 +40,7 @@ impl Apply<'_> {
         self.trim_audit(action).await
     }
 
-    /// Removes the oldest entries. Denied requests have their own limit.
+    /// Removes the oldest entries. Denied requests and logins have their own limits.
     async fn trim_audit(&mut self, action: &Action) -> Result<(), sqlx::Error> {
         if matches!(action, Action::Note(Note { name, .. }) if name == DENIED_REQUEST)
             && self.feature_version >= DENIAL_RETENTION
@@ -45,6 +48,12 @@ impl Apply<'_> {
             sqlx::query(sql::TRIM_AUDIT_OF_CHANGE)
                 .bind(DENIED_REQUEST)
                 .bind(integer(MAX_DENIAL_ENTRIES))
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        if matches!(action, Action::LogIn(_) | Action::EndSession { .. }) {
+            sqlx::query(sql::logins::TRIM_AUDITED_LOGINS)
+                .bind(MAX_LOGIN_ENTRIES)
                 .execute(&mut *self.conn)
                 .await?;
         }

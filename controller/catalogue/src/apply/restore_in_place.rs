@@ -120,7 +120,7 @@ impl Apply<'_> {
         Ok(Outcome::Created)
     }
 
-    /// A snapshot named `PREFIX-YYYYMMDD-HHMMSS-XXXX`. The random end keeps the names of two clusters apart.
+    /// A snapshot named `PREFIX-YYYYMMDD-HHMMSS-abcd`. The random end keeps the names of two clusters apart.
     pub(super) fn stamped_snapshot(&self, volume: &Volume, prefix: &str, id: Uuid) -> NewSnapshot {
         let time = self
             .at

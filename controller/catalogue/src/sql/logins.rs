@@ -8,6 +8,10 @@ statements! {
     SESSIONS = "SELECT session FROM sessions WHERE session ->> 'expires' > ? ORDER BY id";
     INSERT_SESSION = "INSERT INTO sessions VALUES (?, ?)";
     DELETE_SESSION = "DELETE FROM sessions WHERE id = ?1 OR session ->> 'parent' = ?1";
+    /// Keeps the newest `?` logins and logouts in the audit log.
+    TRIM_AUDITED_LOGINS = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit \
+        WHERE change LIKE 'log-in %' OR change LIKE 'end-session %' AND request LIKE '%/own-session%' \
+        ORDER BY seq DESC LIMIT -1 OFFSET ?)";
     DELETE_SESSIONS = "DELETE FROM sessions";
     DELETE_USER_SESSIONS = "DELETE FROM sessions WHERE session ->> 'provider' IS NOT NULL";
     /// Deletes the sessions that have expired at `?1`, and all but the newest `?3` of actor `?2` or of everyone.

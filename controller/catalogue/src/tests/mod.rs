@@ -29,6 +29,7 @@ mod engine_rollout;
 mod enrollment;
 mod fixture;
 mod forced_delete;
+mod logins;
 mod multi_attach;
 mod node_expiry;
 mod objects;

@@ -1,0 +1,67 @@
+//! Tests of the limits and the ends of sessions.
+
+use super::fixture::Catalogue;
+use crate::api_token::{NewApiToken, Role};
+use crate::command::{Action, By, Command, DeleteApiToken};
+use crate::login::{self, Session};
+
+#[tokio::test]
+async fn sessions_are_bounded_and_end_with_their_token() {
+    let mut c = Catalogue::new().await;
+    let log_in = |n: u32| {
+        Action::LogIn(Box::new(Session {
+            id: n.to_string(),
+            secret: String::new(),
+            actor: "token t".into(),
+            role: Role::Viewer,
+            tenant: None,
+            is_console: true,
+            parent: Some("id".into()),
+            provider: None,
+            created: format!("{n:02}"),
+            expires: "2027".into(),
+        }))
+    };
+    c.run(log_in(0)).await.unwrap_err();
+    let token = NewApiToken {
+        name: "t".into(),
+        id: "id".into(),
+        secret: String::new(),
+        role: Role::Viewer,
+        expires: None,
+        ca_fingerprint: None,
+        tenant: None,
+        networks: Vec::new(),
+    };
+    c.run(Action::AddApiToken(token)).await.unwrap();
+    for n in 0..2001 {
+        let change = if n == 0 { "delete-volume v" } else { "log-in 1" };
+        let entry = ["", "", "", "", change, ""].into_iter();
+        entry
+            .fold(sqlx::query(crate::sql::ADD_AUDIT), sqlx::query::Query::bind)
+            .execute(&mut c.conn)
+            .await
+            .unwrap();
+    }
+    for n in 0..40 {
+        let command = Command {
+            at: "2026".into(),
+            principal: Some(By::default()),
+            action: log_in(n),
+        };
+        crate::apply(&mut c.conn, 3, &command).await.unwrap().unwrap();
+    }
+    let query = sqlx::query_as("SELECT COUNT(*), MIN(change) FROM audit");
+    let log: (u32, String) = query.fetch_one(&mut c.conn).await.unwrap();
+    assert_eq!(log, (2001, "delete-volume v".into()));
+    assert_eq!(login::sessions(&mut c.conn, "2026").await.unwrap().len(), 32);
+    assert_eq!(login::session(&mut c.conn, "7").await.unwrap(), None);
+    assert_eq!(login::sessions(&mut c.conn, "2028").await.unwrap(), []);
+    c.run(Action::DeleteApiToken(DeleteApiToken {
+        name: "t".into(),
+        expect: None,
+    }))
+    .await
+    .unwrap();
+    assert_eq!(login::sessions(&mut c.conn, "2026").await.unwrap(), []);
+}
