@@ -153,7 +153,15 @@ async fn send_many(
         if sent >= REQUESTS && coverage.len() == generator.operations.len() {
             break;
         }
-        let request = generator.request();
+        // An early deletion would leave the other operations without objects. Every second request goes to an
+        // operation that has yet to succeed.
+        let is_useful = |request: &Request| {
+            let deletes = request.method == "DELETE" || request.operation.ends_with("/retire");
+            let best = coverage.get(&request.operation).and_then(BTreeSet::first);
+            (!deletes || sent >= REQUESTS / 2) && (sent % 2 == 0 || best.is_none_or(|status| *status >= 300))
+        };
+        let useful = (0..100).map(|_| generator.request()).find(is_useful);
+        let request = useful.unwrap_or_else(|| generator.request());
         let (status, reached) = send(&http, &controller.url(), &request).await;
         if reached {
             coverage

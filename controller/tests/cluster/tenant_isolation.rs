@@ -108,7 +108,7 @@ impl Operation<'_> {
             "BackupSpec" => json!({ "volume": volume, "name": "later" }),
             "Rekey" => json!({ "old_wrapped_key": "old", "new_wrapped_key": "new" }),
             "ChecksumChange" => json!({ "checksums": "off" }),
-            "ScrubSpec" => json!({}),
+            "ScrubSpec" | "LoginRequest" => json!({}),
             "VolumeChange" => json!({ "size_bytes": 2 * GIB }),
             // More replicas than nodes, so that the error gives a reason for each node.
             "VolumeSpec" => {
