@@ -42,6 +42,7 @@ pub fn restore<'a>(
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         let source = &record.description;
+        super::ceiling::check_class(&mut view, source.class.as_deref(), volume.spec.class.as_deref()).await?;
         let origin = if source.volume_id == volume.row.volume.0 {
             ""
         } else {
