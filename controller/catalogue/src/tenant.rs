@@ -1,32 +1,11 @@
 //! Tenants (client clusters or teams), with their quotas and usage.
 
-use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
-use crate::command::RateLimits;
+use crate::command::{RateLimits, StoredTenantSpec};
 use crate::query::{Loading, Result, integer, json};
-
-/// A tenant's quotas and allowed pools.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StoredTenantSpec {
-    /// Tenant name.
-    pub name: String,
-    /// The pools that the tenant's volumes may use, sorted. Empty allows all pools.
-    pub pools: Vec<String>,
-    /// Maximum total size of the tenant's volumes, in bytes, regardless of their replica count. `None` means
-    /// no limit.
-    #[serde(rename = "most_bytes")]
-    pub max_bytes: Option<u64>,
-    /// Maximum number of volumes. `None` means no limit.
-    #[serde(rename = "most_volumes")]
-    pub max_volumes: Option<u64>,
-    /// Maximum number of snapshots. `None` means no limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "most_snapshots")]
-    pub max_snapshots: Option<u64>,
-}
 
 /// A tenant with its current usage.
 #[derive(Clone, PartialEq, Eq, Debug)]

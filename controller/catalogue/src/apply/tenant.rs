@@ -2,13 +2,13 @@
 //! are applied one at a time, so concurrent requests cannot exceed them.
 
 use super::{Apply, ApplyResult, Severity, expect_revision, json};
-use crate::command::Placement;
+use crate::command::{Placement, StoredTenantSpec};
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Node, Volume};
 use crate::sql;
-use crate::tenant::{self, StoredTenantSpec, Tenant};
+use crate::tenant::{self, Tenant};
 
 impl Apply<'_> {
     pub(super) async fn create_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult {

@@ -5,7 +5,6 @@ use stor_attach_token::PublicKey;
 
 #[cfg(doc)]
 use super::Action;
-use crate::tenant::StoredTenantSpec;
 
 /// The arguments of [`Action::AddSigningKey`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -99,4 +98,24 @@ pub struct Note {
     /// Outcome of the operation. `None`, as in older logs, means that it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
+}
+
+/// A tenant's quotas and allowed pools.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoredTenantSpec {
+    /// Tenant name.
+    pub name: String,
+    /// The pools that the tenant's volumes may use, sorted. Empty allows all pools.
+    pub pools: Vec<String>,
+    /// Maximum total size of the tenant's volumes, in bytes, regardless of their replica count. `None` means
+    /// no limit.
+    #[serde(rename = "most_bytes")]
+    pub max_bytes: Option<u64>,
+    /// Maximum number of volumes. `None` means no limit.
+    #[serde(rename = "most_volumes")]
+    pub max_volumes: Option<u64>,
+    /// Maximum number of snapshots. `None` means no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "most_snapshots")]
+    pub max_snapshots: Option<u64>,
 }

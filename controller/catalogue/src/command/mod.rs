@@ -16,7 +16,6 @@ use stor_backup::job::Deletion;
 use stor_replication::ids::{View, VolumeId};
 use uuid::Uuid;
 
-use super::tenant::StoredTenantSpec;
 use crate::annotation::AnnotationWrite;
 use crate::api_token::NewApiToken;
 use crate::ca::CaRotation;
@@ -42,7 +41,7 @@ mod volume_settings;
 
 pub use access::{
     AddSigningKey, ChangeTenant, DeleteApiToken, DeleteTenant, Join, Note, RecoverEnrollment, RenewApiToken,
-    RevokeJoinTokens,
+    RevokeJoinTokens, StoredTenantSpec,
 };
 pub use annotation::DeleteAnnotation;
 pub use attach::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};

@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 use super::command::*;
 use super::row::{ReplicaPhase, VolumePhase};
-use super::tenant::StoredTenantSpec;
 use super::*;
 use crate::feature_version::NEWEST;
 
