@@ -18,7 +18,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 ---
 # Permissions for the Kubernetes CSI sidecars and for failover.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -86,7 +86,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -105,7 +105,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -129,7 +129,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -146,7 +146,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -161,7 +161,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -177,7 +177,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -193,7 +193,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -209,7 +209,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -224,7 +224,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 driver: csi.stor.dev
 deletionPolicy: Delete
 ---
@@ -236,7 +236,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 spec:
   replicas: 2
   selector:
@@ -249,7 +249,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/component: controller
     spec:
       serviceAccountName: stor-controller
@@ -283,7 +283,7 @@ spec:
                     app.kubernetes.io/component: controller
       containers:
         - name: driver
-          image: registry.example.com/stor:0.2.0
+          image: registry.example.com/stor:0.4.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, controller]
           env:
@@ -298,7 +298,7 @@ spec:
             - {name: STOR_NFS_NETWORK_POLICY, value: "true"}
             - name: STOR_NFS_POD
               value: |-
-                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.2.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
+                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.4.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20
@@ -355,7 +355,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 spec:
   attachRequired: true
   podInfoOnMount: false
@@ -372,7 +372,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 spec:
   selector:
     matchLabels:
@@ -386,7 +386,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
@@ -408,7 +408,7 @@ spec:
                   - {key: kubernetes.io/arch, operator: In, values: ["amd64","arm64"]}
       containers:
         - name: satellite
-          image: registry.example.com/stor:0.2.0
+          image: registry.example.com/stor:0.4.0
           imagePullPolicy: IfNotPresent
           command:
             - stor-satellite
@@ -443,7 +443,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
             - {name: secret, mountPath: /etc/stor, readOnly: true}
         - name: driver
-          image: registry.example.com/stor:0.2.0
+          image: registry.example.com/stor:0.4.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, node]
           env:
@@ -496,7 +496,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
 spec:
   hard: {pods: 100k}
   scopeSelector:
