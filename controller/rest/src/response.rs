@@ -90,6 +90,11 @@ where
         let response = respond(ctx.propose(action).await??).await;
         return response.map_err(Failure::after_change);
     }
+    plan_change(ctx, action, step).await
+}
+
+/// The part of [`change`] that is compiled only once.
+async fn plan_change(ctx: &Context, action: Action, step: String) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let steps = match view.check(&action).await?? {
         Outcome::Unchanged => Vec::new(),

@@ -1,16 +1,63 @@
 //! A route table that records who may call each operation, so that no route can be added without that decision.
 
+use std::sync::Arc;
+
 use axum::Router;
+use axum::extract::{Request, State};
+use axum::handler::Handler;
 use axum::http::Method;
+use axum::response::Response;
+use axum::routing::{MethodFilter, on};
+use futures_util::future::BoxFuture;
 use stor_catalogue::api_token::Role;
-use utoipa::openapi::OpenApi;
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa::__dev::{SchemaReferences, Tags};
+use utoipa::openapi::{HttpMethod, OpenApi, RefOr, Schema, path};
 
 use crate::auth::authorize::{Operation, Requirement, TenantAccess};
 
+/// Returns the [`Endpoint`] of a handler that has `#[utoipa::path]`.
+macro_rules! endpoint {
+    ($module:ident :: $handler:ident) => {
+        pastey::paste! {
+            $crate::routes::Endpoint::new::<$module::[<__path_ $handler>], _>($module::$handler)
+        }
+    };
+}
+pub(crate) use endpoint;
+
+type Schemas = Vec<(String, RefOr<Schema>)>;
+
+/// A handler and its description, without their types.
+///
+/// axum wraps a handler in several generic layers. For each one the compiler proves again that the handler's
+/// future is `Send`, so giving axum the handlers themselves doubles the build time of this crate.
+pub(crate) struct Endpoint<S> {
+    path: String,
+    methods: Vec<HttpMethod>,
+    tags: Vec<&'static str>,
+    operation: path::Operation,
+    add_schemas: fn(&mut Schemas),
+    call: Arc<dyn Fn(Request, S) -> BoxFuture<'static, Response> + Send + Sync>,
+}
+
+impl<S: 'static> Endpoint<S> {
+    pub(crate) fn new<P: utoipa::Path + Tags<'static> + SchemaReferences, T: 'static>(
+        handler: impl Handler<T, S, Future = BoxFuture<'static, Response>>,
+    ) -> Self {
+        Self {
+            path: P::path(),
+            methods: P::methods(),
+            tags: P::tags(),
+            operation: P::operation(),
+            add_schemas: P::schemas,
+            call: Arc::new(move |request, state| handler.clone().call(request, state)),
+        }
+    }
+}
+
 pub(crate) struct Routes<S> {
-    router: OpenApiRouter<S>,
-    is_documented: bool,
+    router: Router<S>,
+    document: Option<OpenApi>,
     /// The operations that need authentication.
     operations: Vec<Operation>,
 }
@@ -20,44 +67,44 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// allocator cannot return to the system.
     pub(crate) fn new(document: Option<OpenApi>) -> Self {
         Self {
-            is_documented: document.is_some(),
-            router: OpenApiRouter::with_openapi(document.unwrap_or_default()),
+            router: Router::new(),
+            document,
             operations: Vec::new(),
         }
     }
 
     /// Adds an operation that requires `min_role` or a higher one.
-    pub(crate) fn route(
-        mut self,
-        handler: UtoipaMethodRouter<S>,
-        min_role: Role,
-        tenants: TenantAccess,
-    ) -> Self {
-        for (path, item) in &handler.1.paths {
-            let methods = [
-                (Method::GET, &item.get),
-                (Method::POST, &item.post),
-                (Method::PATCH, &item.patch),
-                (Method::DELETE, &item.delete),
-            ];
-            self.operations
-                .extend(methods.into_iter().filter_map(|(method, operation)| {
-                    Some(Operation {
-                        id: operation.as_ref()?.operation_id.clone()?,
-                        method,
-                        path: path.clone(),
-                        requirement: Requirement { min_role, tenants },
-                    })
-                }));
-        }
-        self.public(handler)
+    pub(crate) fn route(mut self, endpoint: Endpoint<S>, min_role: Role, tenants: TenantAccess) -> Self {
+        self.operations
+            .extend(endpoint.methods.iter().filter_map(|method| {
+                Some(Operation {
+                    id: endpoint.operation.operation_id.clone()?,
+                    method: served(method)?.0,
+                    path: endpoint.path.clone(),
+                    requirement: Requirement { min_role, tenants },
+                })
+            }));
+        self.public(endpoint)
     }
 
     /// Adds an operation that needs no authentication.
-    pub(crate) fn public(mut self, handler: UtoipaMethodRouter<S>) -> Self {
-        self.router = self.router.routes(handler);
-        if !self.is_documented {
-            *self.router.get_openapi_mut() = OpenApi::default();
+    pub(crate) fn public(mut self, mut endpoint: Endpoint<S>) -> Self {
+        for (_, filter) in endpoint.methods.iter().filter_map(served) {
+            let call = Arc::clone(&endpoint.call);
+            let handler = move |State(state), request: Request| call(request, state);
+            self.router = self.router.route(&endpoint.path, on(filter, handler));
+        }
+        if let Some(document) = &mut self.document {
+            for tag in endpoint.tags {
+                let tags = endpoint.operation.tags.get_or_insert_default();
+                tags.push(tag.to_owned());
+            }
+            let paths = &mut document.paths;
+            paths.add_path_operation(endpoint.path, endpoint.methods, endpoint.operation);
+            let mut schemas = Schemas::new();
+            (endpoint.add_schemas)(&mut schemas);
+            let components = document.components.get_or_insert_default();
+            components.schemas.extend(schemas);
         }
         self
     }
@@ -65,7 +112,17 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Returns the router, its OpenAPI document, and the operations that need authentication, sorted by path.
     pub(crate) fn into_parts(mut self) -> (Router<S>, OpenApi, Vec<Operation>) {
         self.operations.sort_by(|a, b| a.path.cmp(&b.path));
-        let (router, document) = self.router.split_for_parts();
-        (router, document, self.operations)
+        (self.router, self.document.unwrap_or_default(), self.operations)
+    }
+}
+
+/// Returns `None` for a method that the API does not use.
+fn served(method: &HttpMethod) -> Option<(Method, MethodFilter)> {
+    match method {
+        HttpMethod::Get => Some((Method::GET, MethodFilter::GET)),
+        HttpMethod::Post => Some((Method::POST, MethodFilter::POST)),
+        HttpMethod::Patch => Some((Method::PATCH, MethodFilter::PATCH)),
+        HttpMethod::Delete => Some((Method::DELETE, MethodFilter::DELETE)),
+        _ => None,
     }
 }
