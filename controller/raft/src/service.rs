@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesResponse, VoteRequest};
+use openraft::raft::{AppendError, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_pki::Incoming;
@@ -75,7 +76,8 @@ impl<A: Application> PeerService<A> {
 
     /// Decodes a vote request and records the contact with the candidate.
     fn decode_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Status> {
-        let request: VoteRequest<TypeConfig> = decode(body)?;
+        let current = self.node.inner.raft.metrics().borrow_watched().vote;
+        let request = decode::<wire::VoteCall>(body)?.into_request(current);
         self.node.inner.contacts.record(request.vote.leader_id.voted_for);
         Ok(request)
     }
@@ -138,16 +140,16 @@ impl<A: Application> Peer for PeerService<A> {
         let request =
             wire::decode_append(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let inner = &self.node.inner;
-        let leader = request.vote.leader_id.voted_for;
+        let (leader, last) = (request.vote.leader_id.voted_for, request.last_log_id());
         let response = inner
             .raft
             .append_entries(request)
             .await
             .map_err(|error| raft_stopped(&error))?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             inner.contacts.record_leader(leader);
         }
-        Ok(Response::new(wire::encode_append_reply(&response)))
+        Ok(Response::new(wire::encode_append_reply(&response, last)))
     }
 
     async fn raft(&self, request: Request<proto::RaftCall>) -> Result<Response<proto::RaftReply>, Status> {

@@ -26,7 +26,7 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = LogIdOf<TypeConfig>;
 pub(crate) type Vote = VoteOf<TypeConfig>;
 pub(crate) type Entry = EntryOf<TypeConfig>;
-pub(crate) type Payload = openraft::EntryPayload<Body, u64, MemberRecord>;
+pub(crate) type Payload = openraft::EntryPayload<Body, Membership>;
 pub(crate) type Membership = openraft::Membership<u64, MemberRecord>;
 pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;

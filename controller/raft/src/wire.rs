@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use openraft::impls::leader_id_std::LeaderId;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
+use serde::{Deserialize, Serialize};
 use stor_proto::peer as proto;
 
 use crate::PeerInfo;
@@ -132,31 +133,70 @@ pub(crate) fn decode_append(
     })
 }
 
-pub(crate) fn encode_append_reply(reply: &AppendEntriesResponse<TypeConfig>) -> proto::AppendReply {
+/// Encodes the reply to a request that ends with the entry `last`.
+pub(crate) fn encode_append_reply(
+    reply: &AppendResult<TypeConfig>,
+    last: Option<LogId>,
+) -> proto::AppendReply {
     use proto::append_reply::{Outcome, Partial};
     let outcome = match reply {
-        AppendEntriesResponse::Success => Outcome::Success(proto::Empty {}),
-        AppendEntriesResponse::PartialSuccess(last) => Outcome::Partial(Partial {
-            last: last.as_ref().map(encode_log_id),
+        Ok(accepted) if *accepted == last => Outcome::Success(proto::Empty {}),
+        Ok(accepted) => Outcome::Partial(Partial {
+            last: accepted.as_ref().map(encode_log_id),
         }),
-        AppendEntriesResponse::Conflict => Outcome::Conflict(proto::Empty {}),
-        AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(encode_vote(vote)),
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict(proto::Empty {}),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(encode_vote(vote)),
     };
     proto::AppendReply {
         outcome: Some(outcome),
     }
 }
 
+/// Decodes the reply to a request whose entries follow `previous` and end with `last`.
 pub(crate) fn decode_append_reply(
     reply: proto::AppendReply,
-) -> Result<AppendEntriesResponse<TypeConfig>, WireError> {
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<TypeConfig>, WireError> {
     use proto::append_reply::Outcome;
     Ok(match reply.outcome.ok_or(WireError::Missing("outcome"))? {
-        Outcome::Success(proto::Empty {}) => AppendEntriesResponse::Success,
-        Outcome::Partial(partial) => AppendEntriesResponse::PartialSuccess(partial.last.map(decode_log_id)),
-        Outcome::Conflict(proto::Empty {}) => AppendEntriesResponse::Conflict,
-        Outcome::HigherVote(vote) => AppendEntriesResponse::HigherVote(decode_vote(vote)),
+        Outcome::Success(proto::Empty {}) => Ok(last),
+        Outcome::Partial(partial) => Ok(partial.last.map(decode_log_id)),
+        Outcome::Conflict(proto::Empty {}) => Err(AppendError::Conflict {
+            // The sender rejects a conflict before the first entry.
+            log_id: previous.unwrap_or(log_id(0, 0)),
+            hint: None,
+        }),
+        Outcome::HigherVote(vote) => Err(AppendError::HigherVote(decode_vote(vote))),
     })
+}
+
+/// The JSON of a vote request.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VoteCall {
+    #[serde(flatten)]
+    request: VoteRequest<TypeConfig>,
+    /// The leader has asked the candidate to take over. Releases up to 0.3.0 send and read only this flag, not the
+    /// vote of that leader.
+    #[serde(default)]
+    leadership_transfer: bool,
+}
+
+impl VoteCall {
+    pub(crate) fn new(request: VoteRequest<TypeConfig>) -> Self {
+        Self {
+            leadership_transfer: request.leadership_transfer_from.is_some(),
+            request,
+        }
+    }
+
+    /// A transfer that names no leader is attributed to the one that the receiver follows, whose vote is `current`.
+    pub(crate) fn into_request(mut self, current: Vote) -> VoteRequest<TypeConfig> {
+        if self.leadership_transfer {
+            self.request.leadership_transfer_from.get_or_insert(current);
+        }
+        self.request
+    }
 }
 
 pub(crate) fn encode_member(peer: &PeerInfo) -> proto::Member {
@@ -174,5 +214,34 @@ pub(crate) fn decode_member(member: proto::Member) -> PeerInfo {
         name: member.name,
         peer_address: member.peer_address,
         api_address: member.api_address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json, to_value};
+
+    use super::*;
+
+    #[test]
+    fn leadership_transfer_is_understood_by_and_from_older_releases() {
+        let (leader, other) = (Vote::new_committed(4, 1), Vote::new_committed(3, 3));
+        for is_transfer in [true, false] {
+            let released = json!({
+                "vote": { "leader_id": { "term": 5, "voted_for": 2 }, "committed": false },
+                "last_log_id": { "leader_id": 4, "index": 9 },
+                "leadership_transfer": is_transfer,
+            });
+            let request = from_value::<VoteCall>(released.clone())
+                .unwrap()
+                .into_request(leader);
+            assert_eq!(request.leadership_transfer_from, is_transfer.then_some(leader));
+
+            let mut sent = to_value(VoteCall::new(request.clone())).unwrap();
+            let received = from_value::<VoteCall>(sent.clone()).unwrap();
+            assert_eq!(received.into_request(other), request);
+            sent.as_object_mut().unwrap().remove("leadership_transfer_from");
+            assert_eq!(sent, released);
+        }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes};
@@ -31,6 +31,7 @@ use crate::peer::MemberRecord;
 use crate::snapshot::transfer;
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{LogId, Snapshot, TypeConfig, Vote};
+use crate::wire::VoteCall;
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -130,8 +131,7 @@ impl MemberClient {
         &self,
         vote: Vote,
         previous: Option<LogId>,
-        last: Option<LogId>,
-        reply: &AppendEntriesResponse<TypeConfig>,
+        reply: &AppendResult<TypeConfig>,
     ) -> Result<(), LostEntries> {
         let id = self.to.id;
         let mut all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
@@ -139,7 +139,7 @@ impl MemberClient {
             .get(&id)
             .filter(|(to, _)| *to == vote)
             .map(|(_, entry)| *entry);
-        if reply.is_conflict() {
+        if matches!(reply, Err(AppendError::Conflict { .. })) {
             // No entry precedes the first one, so a conflict there is impossible. openraft relies on this.
             let index = previous.map_or(0, |previous| previous.index);
             if previous.is_none() || known.is_some_and(|known| index <= known.index) {
@@ -148,11 +148,7 @@ impl MemberClient {
                 return Err(error);
             }
         }
-        let reached = match reply {
-            AppendEntriesResponse::Success => last,
-            AppendEntriesResponse::PartialSuccess(reached) => *reached,
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
+        let reached = reply.as_ref().ok().copied().flatten();
         if let Some(reached) = reached.max(known) {
             all.insert(id, (vote, reached));
         }
@@ -203,9 +199,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let (vote, previous) = (rpc.vote, rpc.prev_log_id);
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
+        let last = rpc.last_log_id();
         let timeout = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {
@@ -219,9 +215,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             .map_err(|_| self.timeout(RPCTypes::AppendEntries, timeout))?
             .map_err(|status| to_rpc_error(&status))?;
         self.contacts.record(self.to.id);
-        let reply = crate::wire::decode_append_reply(reply.into_inner())
+        let reply = crate::wire::decode_append_reply(reply.into_inner(), previous, last)
             .map_err(|error| NetworkError::new(&error))?;
-        self.check_progress(vote, previous, last, &reply)
+        self.check_progress(vote, previous, &reply)
             .map_err(|error| Unreachable::new(&error))?;
         Ok(reply)
     }
@@ -231,7 +227,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call("vote", RPCTypes::Vote, &rpc, &option).await
+        self.call("vote", RPCTypes::Vote, &VoteCall::new(rpc), &option)
+            .await
     }
 
     async fn pre_vote(
@@ -239,7 +236,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call("pre_vote", RPCTypes::Vote, &rpc, &option).await
+        self.call("pre_vote", RPCTypes::Vote, &VoteCall::new(rpc), &option)
+            .await
     }
 
     async fn full_snapshot(
