@@ -2,7 +2,6 @@
 //! in it for that test only. In the VM, the same test detects that it is inside and runs its body.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, fs};
 
@@ -89,7 +88,6 @@ fn run_in_vm(
         disks.push(disk(&root.join(format!("disk{number}")), *size)?);
     }
     let program = env::current_exe().context("locating the test binary")?;
-    let skip_log = env::var_os("STOR_TESTS_SKIPPED").map(PathBuf::from);
     let mut vm = Vm::start(&Setup {
         kernel: kernel.clone(),
         memory,
@@ -134,10 +132,7 @@ fn run_in_vm(
         println!("console of the virtual machine:\n{}", vm.console());
     }
     // Report a test that was skipped in the VM as skipped on the host.
-    if let (Ok(lines), Some(skip_log)) = (fs::read_to_string(vm.root.join("jobs/skipped")), skip_log) {
-        let mut all = fs::read_to_string(&skip_log).unwrap_or_default();
-        all.push_str(&lines);
-        fs::write(skip_log, all)?;
-    }
+    let skips = fs::read_to_string(vm.root.join("jobs/skipped")).unwrap_or_default();
+    skips.lines().for_each(stor_test_support::record_skip);
     Ok(output)
 }

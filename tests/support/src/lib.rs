@@ -8,4 +8,4 @@ mod skip;
 pub mod wait;
 
 pub use loop_mount::LoopMount;
-pub use skip::skipped;
+pub use skip::{record_skip, skipped};

@@ -35,9 +35,9 @@ impl Volume {
 
     fn read(&self, offset: u64, length: u32) -> Vec<u8> {
         let blocks = self.blocks.lock().unwrap();
-        range(offset, length)
-            .flat_map(|at| blocks[at].as_deref().unwrap_or(&[0; BLOCK]).to_vec())
-            .collect()
+        // Whole blocks, because an unoptimised build takes seconds to collect the bytes of an image.
+        let read = range(offset, length).map(|at| blocks[at].as_deref().unwrap_or(&[0; BLOCK]));
+        read.collect::<Vec<_>>().concat()
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
