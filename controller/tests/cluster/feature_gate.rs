@@ -4,24 +4,23 @@ use std::mem::discriminant;
 use std::path::Path;
 use std::sync::Arc;
 
-use stor_catalogue::command::{
-    CancelResize, DeleteTarget, DeleteVolume, DeleteVolumeAndSnapshots, ProtectVolume,
-};
 use stor_catalogue::feature_version::NEWEST;
 use stor_catalogue::{Action, Command};
 use stor_cluster::cluster::Cluster;
 use stor_cluster::credentials;
 use stor_cluster::security::signing_key;
 use stor_controller::settings::Settings;
-use stor_raft::{Node, Options, Timing};
+use stor_raft::{Node, Options};
 use uuid::Uuid;
 
 use crate::controllers::setup_options;
 
 const FIRST_RELEASE: &str = include_str!("../../../tests/fixtures/0.1.0/messages/commands.jsonl");
 const SECOND_RELEASE: &str = include_str!("../../../tests/fixtures/0.2.0/messages/commands.jsonl");
-/// The feature version of release 0.2.0.
+const THIRD_RELEASE: &str = include_str!("../../../tests/fixtures/0.3.0/messages/commands.jsonl");
+/// The feature versions of the releases 0.2.0 and 0.3.0.
 const SECOND_VERSION: u32 = 11;
+const THIRD_VERSION: u32 = 17;
 
 fn actions(log: &str) -> Vec<Action> {
     log.lines()
@@ -29,40 +28,13 @@ fn actions(log: &str) -> Vec<Action> {
         .collect()
 }
 
-/// The commands and fields that no release has, derived from similar ones.
-fn unreleased() -> Vec<Action> {
+/// Commands of release 0.2.0 with a single field that it lacks.
+fn with_newer_field() -> Vec<Action> {
     let derive = |action| match action {
-        Action::Attach(attach) => Some(Action::WithdrawDetach(attach)),
-        Action::CreateBackup(job) => Some(Action::CreateFullBackup(job)),
         Action::CreateRemote(mut spec) => {
             spec.settings.repository_id = Some(Uuid::nil());
             Some(Action::CreateRemote(spec))
         }
-        Action::CancelResize(CancelResize { name, expect }) => Some(Action::ProtectVolume(ProtectVolume {
-            name,
-            expect,
-            protected: true,
-        })),
-        Action::DeleteVolume(DeleteVolume {
-            name,
-            expect,
-            absent,
-            force,
-        }) => Some(Action::DeleteVolumeAndSnapshots(DeleteVolumeAndSnapshots {
-            name,
-            expect,
-            absent,
-            force,
-        })),
-        Action::DeleteRemote(remote) => Some(Action::DeleteTarget(DeleteTarget {
-            name: remote.name,
-            expect: None,
-            force: false,
-        })),
-        Action::DeleteTenant(tenant) => Some(Action::DeleteWebhook {
-            name: tenant.name,
-            expect: None,
-        }),
         _ => None,
     };
     actions(SECOND_RELEASE).into_iter().filter_map(derive).collect()
@@ -73,13 +45,12 @@ async fn bare_leader(dir: &Path) -> Cluster {
     let settings = Settings::begin(dir, setup_options("c1")).unwrap();
     credentials::ensure_ca(dir).unwrap();
     let credentials = credentials::open(dir, &settings.subject()).unwrap();
-    let mut options = Options::new(
+    let options = Options::new(
         dir,
         settings.peer_listen,
         settings.peer(),
         credentials.trust.clone(),
     );
-    options.timing = Timing::fast();
     let node = Node::open(options).await.unwrap();
     node.initialize().await.unwrap();
     let cluster = Cluster::new(
@@ -98,16 +69,21 @@ async fn bare_leader(dir: &Path) -> Cluster {
 
 #[test]
 fn command_needs_a_newer_version_than_the_releases_that_lack_it() {
-    let first = actions(FIRST_RELEASE);
-    for action in &first {
+    for action in actions(FIRST_RELEASE) {
         assert_eq!(action.required_version(), 0, "{action:?}");
     }
-    for action in actions(SECOND_RELEASE) {
-        let is_new = first.iter().all(|old| discriminant(old) != discriminant(&action));
-        let allowed = u32::from(is_new)..=SECOND_VERSION;
-        assert!(allowed.contains(&action.required_version()), "{action:?}");
+    for (older, older_version, newer, newer_version) in [
+        (FIRST_RELEASE, 0, SECOND_RELEASE, SECOND_VERSION),
+        (SECOND_RELEASE, SECOND_VERSION, THIRD_RELEASE, THIRD_VERSION),
+    ] {
+        let older = actions(older);
+        for action in actions(newer) {
+            let is_new = older.iter().all(|old| discriminant(old) != discriminant(&action));
+            let allowed = if is_new { older_version + 1 } else { 0 }..=newer_version;
+            assert!(allowed.contains(&action.required_version()), "{action:?}");
+        }
     }
-    for action in unreleased() {
+    for action in with_newer_field() {
         assert!(action.required_version() > SECOND_VERSION, "{action:?}");
     }
 }
@@ -121,7 +97,12 @@ async fn command_that_is_one_version_early_leaves_the_log_unchanged() {
         cluster.read_view().await.unwrap();
         *cluster.raft.applied().borrow()
     };
-    let all = [actions(SECOND_RELEASE), unreleased()].concat();
+    let all = [
+        actions(SECOND_RELEASE),
+        actions(THIRD_RELEASE),
+        with_newer_field(),
+    ]
+    .concat();
     for to in 1..=NEWEST {
         let gated: Vec<_> = all
             .iter()

@@ -1,15 +1,21 @@
-//! The class parameters of each release. See `docs/dev/compatibility.md`.
+//! The class parameters and the export records of each release. See `docs/dev/compatibility.md`.
 
 use std::collections::HashMap;
 
+use serde_json::Value;
 use stor_api::objects::Limits;
 
-use super::parameters::{Attributes, Parameters, remote};
+use super::export::Record;
+use super::parameters::{Attributes, Parameters, freeze, remote};
 
-const RELEASED: [&str; 2] = [
+const RELEASED: [&str; 3] = [
     include_str!("../../../tests/fixtures/0.1.0/interfaces/csi-parameters.txt"),
     include_str!("../../../tests/fixtures/0.2.0/interfaces/csi-parameters.txt"),
+    include_str!("../../../tests/fixtures/0.3.0/interfaces/csi-parameters.txt"),
 ];
+const RELEASED_EXPORTS: [&str; 1] = [include_str!(
+    "../../../tests/fixtures/0.3.0/messages/nfs-export.jsonl"
+)];
 
 #[test]
 fn every_released_parameter_has_an_effect() {
@@ -25,9 +31,19 @@ fn every_released_parameter_has_an_effect() {
             Parameters::of(&given).is_ok_and(|parsed| parsed != Parameters::default())
         } else if kind == "VolumeSnapshotClass" {
             remote(&given).is_ok_and(|remote| remote == Some(value))
+                || freeze(&given).is_ok_and(|is_on| is_on)
         } else {
             Attributes::of(&given, Limits::default()).is_ok_and(|parsed| parsed != Attributes::default())
         };
         assert!(has_effect, "{line} is rejected or ignored");
+    }
+}
+
+#[test]
+fn the_record_of_an_nfs_export_is_encoded_as_released() {
+    for line in RELEASED_EXPORTS.into_iter().flat_map(str::lines) {
+        let decoded: Record = serde_json::from_str(line).unwrap();
+        let released: Value = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_value(decoded).unwrap(), released);
     }
 }

@@ -1,13 +1,36 @@
-//! Repositories of release 0.2.0, which every later release must read. The fixtures are never regenerated.
+//! Repositories of past releases, which every later release must read. The fixtures are never regenerated.
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::history::HistoryQuery;
+use crate::lineage::{Marker, rival, tips};
 use crate::tests::harness::{Image, Snapshot, files, scratch, settings};
 use crate::tests::overwrite::Existing;
-use crate::{CHUNK_SIZE, Patience, Repository};
+use crate::{CHUNK_SIZE, Patience, Query, Repository};
 
-/// The two snapshots in each fixture. They have two map pages, and a short incompressible last chunk.
+async fn open_copy(name: &str, passphrase: Option<&str>) -> (TempDir, Repository) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fixtures/format-1")
+        .join(name);
+    let copy = scratch();
+    for file in files(&fixture) {
+        let path = copy.path().join(file.strip_prefix(&fixture).unwrap());
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::copy(file, path).unwrap();
+    }
+    let repository = Repository::open(&settings(copy.path(), passphrase), Patience::Background)
+        .await
+        .unwrap();
+    (copy, repository)
+}
+
+/// The two snapshots in each fixture of release 0.2.0. They have two map pages, and a short incompressible
+/// last chunk.
 fn snapshots() -> [Snapshot; 2] {
     let mut image = Image::new(1025 * CHUNK_SIZE + 100).write(1, [1025]);
     image
@@ -24,18 +47,7 @@ fn snapshots() -> [Snapshot; 2] {
 #[tokio::test]
 async fn format_1_is_restored_overwritten_continued_and_deleted() {
     for (name, passphrase) in [("plain", None), ("encrypted", Some("format 1"))] {
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("fixtures/format-1")
-            .join(name);
-        let copy = scratch();
-        for file in files(&fixture) {
-            let path = copy.path().join(file.strip_prefix(&fixture).unwrap());
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::copy(file, path).unwrap();
-        }
-        let repository = Repository::open(&settings(copy.path(), passphrase), Patience::Background)
-            .await
-            .unwrap();
+        let (copy, repository) = open_copy(name, passphrase).await;
         let [first, second] = snapshots();
         let third = second.next(|image| image.write(3, [7]));
         // One chunk changed, and one is compacted.
@@ -59,5 +71,48 @@ async fn format_1_is_restored_overwritten_continued_and_deleted() {
             snapshot.delete(&repository).await.unwrap();
         }
         assert_eq!(files(copy.path()).len(), 1);
+    }
+}
+
+/// Release 0.3.0 wrote it: a group of two volumes has one run, is demoted, is promoted in another cluster,
+/// and has two runs there.
+#[tokio::test]
+async fn mirror_records_keep_their_encoding_and_lineage() {
+    let (copy, repository) = open_copy("mirrored", None).await;
+    let query = Query {
+        limit: 100,
+        ..Query::default()
+    };
+    let entries = repository.list(&query).await.unwrap().entries;
+    assert_eq!(entries.len(), 10);
+    for entry in entries {
+        let record = entry.record.unwrap();
+        let file = format!("backups/{}/{}.json", entry.backup.volume, entry.backup.name);
+        let released: Value = serde_json::from_slice(&fs::read(copy.path().join(file)).unwrap()).unwrap();
+        assert_eq!(serde_json::to_value(&record).unwrap(), released);
+        repository.verify(&record, &Arc::default()).await.unwrap();
+
+        let query = HistoryQuery {
+            volume_id: record.description.volume_id,
+            volume: entry.backup.volume,
+            known: String::new(),
+        };
+        let history = repository.history(&query).await.unwrap().records.unwrap();
+        let lineages = history.iter().map(|one| &one.description.lineage);
+        assert_eq!(
+            lineages
+                .map(|one| (one.generation(), one.marker))
+                .collect::<Vec<_>>(),
+            [
+                (1, None),
+                (1, None),
+                (1, Some(Marker::Promoted)),
+                (0, Some(Marker::Demoted { successor: None })),
+                (0, None),
+            ]
+        );
+        let newest = tips(&history)[0];
+        assert!(newest.descends_from(&record.description));
+        assert_eq!(rival(newest, &history), None);
     }
 }

@@ -5,6 +5,8 @@
 //! processes change configfs.
 
 mod address;
+#[cfg(test)]
+mod compatibility_tests;
 mod configfs;
 mod error;
 pub mod job;

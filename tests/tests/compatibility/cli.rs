@@ -1,4 +1,5 @@
-//! Commands, flags, environment variables and configuration keys of the programs, and the Helm values.
+//! Commands, flags, environment variables and configuration keys of the programs, the Helm values, and the
+//! fields of the files for `storctl apply`.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -7,11 +8,18 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use stor_tests::cluster::built;
 
-use super::fixture::{self, Names};
+use super::fixture::{self, Names, Release};
+use super::rest::add_schema;
 
 const DAEMONS: [&str; 3] = ["stor-controller", "stor-satellite", "stor-csi"];
 /// clap indents a flag by at most this much, and its description by more.
 const FLAG_INDENT: usize = 6;
+/// Lines in the list of release 0.2.0 that come from wrapped examples. Only subcommands have these flags.
+const NEVER_FLAGS: [&str; 3] = [
+    "storctl backup --passphrase-file",
+    "storctl remote --credentials-file",
+    "storctl remote --passphrase-file",
+];
 
 fn help(program: &str, args: &[&str]) -> anyhow::Result<Output> {
     let mut command = Command::new(built(program)?);
@@ -25,7 +33,9 @@ fn no_command_flag_or_variable_is_removed() -> anyhow::Result<()> {
     for program in DAEMONS.into_iter().chain(["storctl"]) {
         add_command(&mut names, program, &[])?;
     }
-    fixture::check_names("cli.txt", &names)
+    fixture::record("cli.txt", &names)?;
+    names.extend(NEVER_FLAGS.map(str::to_owned));
+    fixture::require_lines("interfaces/cli.txt", &names)
 }
 
 /// Adds what `--help` shows of a command and, recursively, of its subcommands.
@@ -61,7 +71,12 @@ fn subcommands(help: &str) -> impl Iterator<Item = &str> {
 /// The words of each option in a help text, from its flags to the end of its description.
 fn options(help: &str) -> Vec<Vec<&str>> {
     let mut entries: Vec<Vec<&str>> = Vec::new();
-    for line in help.lines().filter(|line| !line.trim().is_empty()) {
+    // A long example is wrapped, and its next line may start with a flag.
+    let paragraphs = help.split("\n\n").filter(|text| !text.starts_with("Examples:"));
+    for line in paragraphs
+        .flat_map(str::lines)
+        .filter(|line| !line.trim().is_empty())
+    {
         match entries.last_mut() {
             Some(entry) if indent(line) > FLAG_INDENT => entry.extend(line.split_whitespace()),
             _ => entries.push(line.split_whitespace().collect()),
@@ -127,6 +142,18 @@ fn no_configuration_key_is_removed() -> anyhow::Result<()> {
         }
     }
     fixture::check_names("config-keys.txt", &names)
+}
+
+/// A test of `storctl` keeps the schema equal to what it accepts.
+#[test]
+fn no_field_of_the_files_for_apply_is_removed() -> anyhow::Result<()> {
+    let text = fs::read_to_string(fixture::repository("docs/reference/cluster.schema.json"))?;
+    let mut names = Names::new();
+    add_schema(&mut names, "", &serde_json::from_str(&text)?);
+    fixture::record("apply.txt", &names)?;
+    fixture::for_releases_since(Release::V0_3, |release| {
+        release.require_lines("interfaces/apply.txt", &names)
+    })
 }
 
 #[test]

@@ -24,15 +24,17 @@ pub(crate) fn repository(relative: &str) -> PathBuf {
 pub(crate) enum Release {
     V0_1,
     V0_2,
+    V0_3,
 }
 
 impl Release {
-    const ALL: [Self; 2] = [Self::V0_1, Self::V0_2];
+    const ALL: [Self; 3] = [Self::V0_1, Self::V0_2, Self::V0_3];
 
     fn version(self) -> &'static str {
         match self {
             Self::V0_1 => "0.1.0",
             Self::V0_2 => "0.2.0",
+            Self::V0_3 => "0.3.0",
         }
     }
 

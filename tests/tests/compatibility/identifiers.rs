@@ -38,7 +38,13 @@ fn no_other_metric_name_is_removed() -> anyhow::Result<()> {
 fn no_other_variable_is_removed() -> anyhow::Result<()> {
     check(
         "variables-other.txt",
-        &["controller", "satellite", "csi-bridge", "libs"],
+        &[
+            "controller",
+            "satellite",
+            "csi-bridge",
+            "libs",
+            "cli/src/connection",
+        ],
     )
 }
 

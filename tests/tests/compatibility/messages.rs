@@ -1,4 +1,4 @@
-//! JSON that is stored or exchanged between versions: Raft commands and the engine control socket.
+//! JSON that is stored or exchanged between versions: Raft commands, rows and the engine control socket.
 
 use std::any::type_name;
 
@@ -8,14 +8,18 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use stor_satellite_control::engine_control::{FromEngine, ToEngine};
 
-use super::fixture;
+use super::fixture::{self, Release};
 
 /// Decodes each line of `messages/{name}.jsonl` as a `T` and requires the same JSON from encoding it.
 ///
 /// Decoding alone would not be enough: serde ignores an unknown field, so a renamed optional field would be
 /// dropped without an error.
 pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(name: &str) -> anyhow::Result<()> {
-    fixture::for_each_release(|release| {
+    round_trip_since::<T>(Release::V0_1, name)
+}
+
+fn round_trip_since<T: Serialize + DeserializeOwned>(first: Release, name: &str) -> anyhow::Result<()> {
+    fixture::for_releases_since(first, |release| {
         let file = format!("messages/{name}.jsonl");
         for (number, line) in (1..).zip(release.text(&file)?.lines()) {
             let decoded: T = serde_json::from_str(line).with_context(|| {
@@ -34,6 +38,15 @@ pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(name: &str) -> anyhow:
 #[test]
 fn raft_commands_are_unchanged() -> anyhow::Result<()> {
     round_trip::<stor_catalogue::Command>("commands")
+}
+
+#[test]
+fn catalogue_rows_are_unchanged() -> anyhow::Result<()> {
+    round_trip_since::<stor_catalogue::checksums::Damage>(Release::V0_3, "row-damage")?;
+    round_trip_since::<stor_catalogue::checksums::PoolErrors>(Release::V0_3, "row-pool-errors")?;
+    round_trip_since::<stor_catalogue::mirror::Mirror>(Release::V0_3, "row-mirror")?;
+    round_trip_since::<stor_catalogue::row::RestoreState>(Release::V0_3, "row-restore")?;
+    round_trip_since::<stor_catalogue::target::Target>(Release::V0_3, "row-target")
 }
 
 #[test]

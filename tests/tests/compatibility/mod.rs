@@ -12,3 +12,4 @@ mod old_cluster;
 mod rest;
 mod state_files;
 mod upgrade;
+mod webhooks;

@@ -4,8 +4,9 @@
 //! need no editing to run elsewhere:
 //!
 //! * The pools are at `/proc/self/cwd/pool`, and each satellite runs in its state directory.
-//! * The remote is at `/proc/self/cwd/remote`. The controller runs beside it, and the storage nodes have a link.
-//! * The schedule matches no volume, so its overdue runs add nothing.
+//! * The remotes are in `/proc/self/cwd`. The controller runs beside them, and the storage nodes have links.
+//! * Each schedule matches no volume or is paused, so overdue runs add nothing.
+//! * The gateway `g1` stays offline, so no kernel needs to serve its target.
 //! * The stored addresses are on 127.0.1.10, where no test listens. Flags override them.
 //! * Node certificates expire after a year, so the archive has renewed ones for the lifetime of the CA.
 
@@ -31,6 +32,8 @@ const NO_MAINTENANCE: [&str; 4] = ["--scrub-days", "0", "--replace-after", "0"];
 #[derive(Debug)]
 pub(crate) struct OldCluster {
     pub(crate) release: Release,
+    /// The controller was restored from the backup.
+    pub(crate) is_restored: bool,
     root: PathBuf,
     ports: Ports,
     daemons: Vec<(&'static str, Child)>,
@@ -44,6 +47,7 @@ pub(crate) fn with(
     leftovers::sweep();
     let mut cluster = OldCluster {
         release,
+        is_restored: false,
         ports: Ports::reserve()?,
         root: leftovers::new_root()?,
         daemons: Vec::new(),
@@ -77,6 +81,7 @@ impl OldCluster {
 
     /// Replaces the controller's directory with one restored from the old backup, and starts it.
     pub(crate) fn restore_controller(&mut self) -> anyhow::Result<()> {
+        self.is_restored = true;
         let ca = self.path("authority.pem");
         fs::rename(self.path("c1/authority.pem"), &ca)?;
         fs::remove_dir_all(self.path("c1"))?;
@@ -98,6 +103,7 @@ impl OldCluster {
             &self.address(1),
         ]);
         command.current_dir(&self.root);
+        command.env("STOR_TEST_TIMEOUTS", "webhook-delay=1");
         self.spawn("c1", command)?;
         self.retry(&["node", "list"]).map(drop)
     }

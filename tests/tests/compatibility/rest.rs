@@ -49,7 +49,7 @@ fn add_operation(names: &mut Names, at: &str, operation: &Value) {
 }
 
 /// Adds one line for each type, reference and enum value in a schema, at any depth.
-fn add_schema(names: &mut Names, at: &str, schema: &Value) {
+pub(crate) fn add_schema(names: &mut Names, at: &str, schema: &Value) {
     let types = items(schema.get("type"))
         .chain(schema.get("type"))
         .chain(schema.get("$ref"));

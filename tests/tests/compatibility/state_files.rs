@@ -132,7 +132,8 @@ fn satellite_controller_list() -> anyhow::Result<()> {
 #[test]
 fn satellite_desired_state() -> anyhow::Result<()> {
     fixture::for_each_release(|release| {
-        for name in ["desired-storage", "desired-diskless"] {
+        let gateway = (release >= Release::V0_3).then_some("desired-gateway");
+        for name in ["desired-storage", "desired-diskless"].into_iter().chain(gateway) {
             let (old, new) = (directory_with(release, name)?, tempdir()?);
             let loaded = Store::load(&old.path().join(name))?;
             ensure!(loaded.desired().is_some(), "{name} was rejected as damaged");

@@ -1,19 +1,24 @@
 //! Upgrades from a release: the current programs take over its directories, or restore its backup.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use rustix::fs::{FlockOperation, flock};
-use serde_json::Value;
-use stor_tests::nbd::Nbd;
+use serde_json::{Value, json};
+use stor_tests::nbd::{Failure, Nbd};
+use stor_tests::wait;
 
 use super::fixture::{self, Release, includes};
 use super::old_cluster::{self, DISKLESS_NODE, OldCluster};
 
 /// The exit status of `storctl` for a rejected token or an insufficient role.
 const NOT_AUTHORIZED: i32 = 5;
+const CREATE_VOLUME: [&str; 5] = ["volume", "create", "extra", "1Mi", "--dry-run"];
 const BLOCK_SIZE: usize = 64 << 10;
+const SECTOR_SIZE: u64 = 4096;
+const STANDBYS: [&str; 2] = ["shop-data", "shop-log"];
 
 #[test]
 fn an_old_cluster_keeps_its_objects_tokens_and_data() -> anyhow::Result<()> {
@@ -37,10 +42,60 @@ fn an_old_backup_is_restored_and_finds_the_old_nodes() -> anyhow::Result<()> {
     })
 }
 
+/// The standbys apply a run that the release backed up after they had stopped.
+#[test]
+fn old_standbys_follow_their_primary_and_are_promoted() -> anyhow::Result<()> {
+    fixture::for_releases_since(Release::V0_3, |release| {
+        old_cluster::with(release, |cluster| {
+            fs::remove_dir_all(cluster.path("offsite"))?;
+            fs::rename(cluster.path("offsite-later"), cluster.path("offsite"))?;
+            cluster.start_controller()?;
+            // Without the nodes, no standby can have advanced.
+            let applied = fields(&cluster.retry(&["mirror", "list"])?, "backup");
+            cluster.start_nodes()?;
+            wait::until(wait::LONG, "the standbys have advanced", || {
+                let current = fields(&cluster.retry(&["mirror", "list"])?, "backup");
+                Ok(current.iter().all(|backup| !applied.contains(backup)))
+            })?;
+            cluster.retry(&["mirror", "promote", "--group", "shop", "--force", "--yes"])?;
+            let generations = fields(&cluster.retry(&["mirror", "list"])?, "generation");
+            ensure!(generations == [2, 2], "{generations:?}");
+            for volume in STANDBYS {
+                check_volume(cluster, volume, volume)?;
+            }
+
+            let groups = || anyhow::Ok(fields(&cluster.retry(&["snapshot", "list"])?, "group"));
+            let before = groups()?;
+            cluster.retry(&["schedule", "run", "shop"])?;
+            let mut new = groups()?;
+            new.retain(|group| !before.contains(group));
+            ensure!(matches!(&new[..], [a, b] if a == b), "not one group: {new:?}");
+            Ok(())
+        })
+    })
+}
+
+/// One field of each item in a list.
+fn fields(list: &Value, name: &str) -> Vec<Value> {
+    let items = list.get("items").and_then(Value::as_array).into_iter().flatten();
+    items
+        .map(|item| item.get(name).cloned().unwrap_or_default())
+        .collect()
+}
+
 fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
-    fixture::check_objects(&cluster.release.text("objects.json")?, |noun| {
-        cluster.retry(&[noun, "list"])
+    // A key is a command, or the noun of a list.
+    fixture::check_objects(&cluster.release.text("objects.json")?, |key| {
+        let verb = (!key.contains(' ')).then_some("list");
+        cluster.retry(&key.split(' ').chain(verb).collect::<Vec<_>>())
     })?;
+    if cluster.release >= Release::V0_3 {
+        check_dump(cluster)?;
+        check_session(cluster)?;
+        check_webhook(cluster)?;
+        check_damage(cluster)?;
+        check_standbys(cluster)?;
+    }
     check_tokens(cluster)?;
     // `clone` was attached when the old cluster stopped. The others were not.
     for volume in ["clone", "acme-data", "db"] {
@@ -62,13 +117,94 @@ fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
         check_encrypted_volume(cluster)?;
         check_backups(cluster)?;
     }
+    if cluster.release >= Release::V0_3 {
+        // `fsck` and the recovery after a restore need every node.
+        cluster.retry(&["target", "delete", "disk", "--force", "--yes"])?;
+        cluster.retry(&["node", "delete", "g1", "--yes"])?;
+    }
     cluster.retry(&["controller", "fsck"]).map(drop)
 }
 
-/// An old volume has no checksums until it is converted. Its old snapshots stay usable.
+/// The file that the release dumped still describes its cluster.
+fn check_dump(cluster: &OldCluster) -> anyhow::Result<()> {
+    let file = cluster.release.path("cluster.yaml");
+    check_status(cluster, "viewer", &["diff", "-f", &file.to_string_lossy()], 0)
+}
+
+/// The user's session keeps the role of its group. A restore ends it.
+fn check_session(cluster: &OldCluster) -> anyhow::Result<()> {
+    let users = fields(&cluster.retry(&["session", "list"])?, "user");
+    if cluster.is_restored {
+        ensure!(users.is_empty(), "{users:?}");
+        return check_status(cluster, "session", &["volume", "list"], NOT_AUTHORIZED);
+    }
+    ensure!(users == ["ann@example.com"], "{users:?}");
+    check_status(cluster, "session", &CREATE_VOLUME, 0)?;
+    check_status(cluster, "session", &["token", "list"], NOT_AUTHORIZED)
+}
+
+/// The leader connects only after it has read the outbox, parsed the URL and signed with the secret.
+fn check_webhook(cluster: &OldCluster) -> anyhow::Result<()> {
+    wait::that(wait::LONG, "the absent receiver was tried", || {
+        let webhooks = cluster.retry(&["webhook", "list"])?;
+        let result = webhooks.pointer("/items/0/last_delivery/result");
+        Ok(match result.and_then(Value::as_str) {
+            Some(text) if text.contains("refused") => Ok(()),
+            _ => Err(webhooks.to_string()),
+        })
+    })
+}
+
+/// The lost sector stays unreadable, and the old checksum tables reveal new damage.
+fn check_damage(cluster: &OldCluster) -> anyhow::Result<()> {
+    // Each pool had two errors. A restarted node counts the one in the snapshot again.
+    let errors = fields(&cluster.retry(&["pool", "list"])?, "checksum_errors");
+    ensure!(errors.iter().all(|count| count.as_u64() >= Some(2)), "{errors:?}");
+
+    let (intact, lost, new) = (16 * SECTOR_SIZE, 17 * SECTOR_SIZE, 19 * SECTOR_SIZE);
+    let volume = cluster.retry(&["volume", "describe", "damaged"])?;
+    let id = volume.get("id").and_then(Value::as_str).context("no ID")?;
+    for file in [format!("s1/pool/{id}/r0.data"), format!("s2/pool/{id}/r1.data")] {
+        let file = fs::File::options().write(true).open(cluster.path(&file))?;
+        file.write_all_at(b"damage", new)?;
+    }
+    let mut device = attach(cluster, "damaged")?;
+    let mut sector = vec![0; SECTOR_SIZE.try_into()?];
+    for offset in [lost, new] {
+        let result = device.read(offset, &mut sector);
+        ensure!(
+            matches!(result, Err(Failure::Rejected(_))),
+            "offset {offset}: {result:?}"
+        );
+    }
+    device.read(intact, &mut sector)?;
+    let image = expected(cluster, "damaged")?;
+    ensure!(image.chunks(sector.len()).nth((intact / SECTOR_SIZE).try_into()?) == Some(sector.as_slice()));
+    Ok(())
+}
+
+/// Each standby has the data of its applied backup. Only a restore stops it with a conflict.
+fn check_standbys(cluster: &OldCluster) -> anyhow::Result<()> {
+    for volume in STANDBYS {
+        let mirror = cluster.retry(&["mirror", "describe", volume])?;
+        let has_conflict = mirror.get("conflict").is_some_and(Value::is_string);
+        ensure!(has_conflict == cluster.is_restored, "{mirror}");
+        let drill = format!("drill-{volume}");
+        cluster.retry(&["volume", "create", &drill, "--from-volume", volume])?;
+        check_volume(cluster, &drill, &format!("{volume}@applied"))?;
+    }
+    Ok(())
+}
+
+/// A volume from before 0.3.0 has no checksums until it is converted. Its old snapshots stay usable.
 fn check_conversion(cluster: &OldCluster, volume: &str) -> anyhow::Result<()> {
+    let before = if cluster.release >= Release::V0_3 {
+        "on"
+    } else {
+        "off"
+    };
     for (args, state) in [
-        (&["volume", "describe", volume][..], "off"),
+        (&["volume", "describe", volume][..], before),
         (&["volume", "set", volume, "--checksums", "on", "--wait"], "on"),
     ] {
         let shown = cluster.retry(args)?;
@@ -100,7 +236,7 @@ fn check_encrypted_volume(cluster: &OldCluster) -> anyhow::Result<()> {
 
 /// Restores the old backups with the stored passphrase, and a new backup that follows them.
 fn check_backups(cluster: &OldCluster) -> anyhow::Result<()> {
-    cluster.retry(&["backup", "create", "secret@later"])?;
+    cluster.retry(&["backup", "create", "secret@later", "--remote", "nas"])?;
     for (backup, image) in [
         ("db@first", "db@first"),
         ("db@second", "db@second"),
@@ -108,7 +244,7 @@ fn check_backups(cluster: &OldCluster) -> anyhow::Result<()> {
         ("secret@later", "secret"),
     ] {
         let volume = backup.replace('@', "-");
-        cluster.retry(&["backup", "restore", backup, "--as", &volume])?;
+        cluster.retry(&["backup", "restore", backup, "--remote", "nas", "--as", &volume])?;
         check_volume(cluster, &volume, image)?;
     }
     Ok(())
@@ -122,28 +258,29 @@ fn check_volume(cluster: &OldCluster, volume: &str, image: &str) -> anyhow::Resu
 
 /// Each old token has its old role, and a deleted one stays invalid.
 fn check_tokens(cluster: &OldCluster) -> anyhow::Result<()> {
-    let create_volume = ["volume", "create", "extra", "1Mi", "--dry-run"];
     for (token, args, status) in [
         ("viewer", &["volume", "list"][..], 0),
-        ("viewer", &create_volume, NOT_AUTHORIZED),
-        ("operator", &create_volume, 0),
+        ("viewer", &CREATE_VOLUME, NOT_AUTHORIZED),
+        ("operator", &CREATE_VOLUME, 0),
         ("operator", &["token", "list"], NOT_AUTHORIZED),
         ("deleted", &["volume", "list"], NOT_AUTHORIZED),
     ] {
-        let output = cluster.storctl(token, args)?;
-        ensure!(
-            output.status.code() == Some(status),
-            "{args:?} with token {token}: {output:?}"
-        );
+        check_status(cluster, token, args, status)?;
     }
     let output = cluster.storctl("acme", &["volume", "list"])?;
     let visible: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
     ensure!(
-        includes(
-            &visible,
-            &serde_json::json!({ "items": [{ "name": "acme-data" }] })
-        ),
+        includes(&visible, &json!({ "items": [{ "name": "acme-data" }] })),
         "tenant acme must see exactly its own volume: {visible}"
+    );
+    Ok(())
+}
+
+fn check_status(cluster: &OldCluster, token: &str, args: &[&str], status: i32) -> anyhow::Result<()> {
+    let output = cluster.storctl(token, args)?;
+    ensure!(
+        output.status.code() == Some(status),
+        "{args:?} with token {token}: {output:?}"
     );
     Ok(())
 }

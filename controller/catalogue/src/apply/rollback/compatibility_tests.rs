@@ -4,9 +4,10 @@ use serde_json::Value;
 
 use super::PreviousState;
 
-const RELEASED: [&str; 2] = [
+const RELEASED: [&str; 3] = [
     include_str!("../../../../../tests/fixtures/0.1.0/messages/former.jsonl"),
     include_str!("../../../../../tests/fixtures/0.2.0/messages/former.jsonl"),
+    include_str!("../../../../../tests/fixtures/0.3.0/messages/former.jsonl"),
 ];
 
 #[test]
