@@ -1,4 +1,4 @@
-//! The public items of release 0.2.0, used as strictly as another program may use them.
+//! The public items of the releases 0.2.0 and 0.3.0, used as strictly as another program may use them.
 //!
 //! The compiler is the check. If this file does not compile, a change breaks such programs: change the crate,
 //! not the lists. New data needs a new type, or one that is `#[non_exhaustive]`. The types of fields and
@@ -52,11 +52,45 @@ mod backup {
     }
 }
 
+mod calls {
+    use stor_api::calls::{
+        self as api, BackupRef, Call, Method, accept_lost_sectors, acknowledge_scrub, adopt_volume, attach,
+        cancel_backup_job, cancel_rebalance, cancel_resize, cancel_scrub, change_class, change_pool,
+        change_remote, change_schedule, change_target, change_tenant, change_volume, check_node,
+        clear_pool_errors, clone_volume, create_backup, create_class, create_join_token, create_mirror,
+        create_node, create_pool, create_remote, create_replica, create_schedule, create_snapshots,
+        create_target, create_tenant, create_token, create_volume, create_webhook, delete_annotation,
+        delete_backup, delete_class, delete_mirror, delete_node, delete_oidc, delete_pool, delete_remote,
+        delete_replica, delete_schedule, delete_session, delete_sessions_of, delete_snapshot, delete_target,
+        delete_tenant, delete_token, delete_volume, delete_volume_and_snapshots, delete_webhook,
+        demote_mirrors, detach, drain_node, drop_former_authority, finish_import, log_in, log_out, lose_node,
+        move_target, oidc, open_console_session, promote_mirrors, rejoin_mirrors, rekey_volume,
+        remove_controller, remove_orphans, renew_token, replace_pool, request_snapshots, restore,
+        restore_backup, restore_backup_into, resync_now, retire_volume, roll_back, roll_back_engines,
+        run_schedule, scrub, set_annotation, set_checksums, set_class_ceiling, set_cordoned, set_oidc,
+        set_protected, set_replica_count, set_tenant_ceiling, start_export, start_import, start_rebalance,
+        succeed_authority, tenant_join_token, test_webhook, transfer_leader, undo_roll_back, undrain_node,
+        update_node, upgrade_engines, verify_backup,
+    };
+
+    structs! {
+        Call<()> { method, path, body, .. }
+    }
+
+    const _: fn(Method, &str) -> Call<()> = Call::to_path;
+    const _: fn(Call<()>, &u8) -> Call<()> = Call::body;
+    const _: fn(Call<()>) -> Call<u8> = Call::returning;
+    const _: fn(Call<()>) -> Call<stor_api::objects::Plan> = Call::dry_run;
+    const _: fn(&Call<()>, &[u8]) -> serde_json::Result<()> = Call::decode;
+}
+
 #[cfg(feature = "client")]
 mod client {
     use stor_api::client::{self as api, Client, EventStream, LOCAL_SOCKET, default_url};
 
     structs! {
+        Client { .. }
+        EventStream { .. }
         BackupRef<'_> { remote, volume, name, tenant, .. }
         Filter { node, volume, tenant }
         Options { urls, token_file, ca_file, timeout }
@@ -104,20 +138,22 @@ mod client {
             create_volume_with, delete_backup, delete_class, delete_node, delete_pool, delete_remote,
             delete_replica, delete_schedule, delete_snapshot, delete_tenant, delete_token, delete_volume,
             describe_backup, detach, differences, disks, drain_node, drop_former_authority, end_transfer,
-            engine_rollout, engines, events, finish_import, follow_events, io, lose_node, mounts, new, node,
-            node_with_details, nodes, nodes_with_details, orphans, per_url, plan, plan_adoption, plan_backup,
-            plan_backup_deletion, plan_backup_job_cancellation, plan_backup_restore, plan_backup_verification,
-            plan_class, plan_class_change, plan_cordoned, plan_engine_rollback, plan_engine_upgrade,
-            plan_export, plan_import, plan_node_update, plan_rekey, plan_remote, plan_remote_change,
-            plan_remote_deletion, plan_replica_count, plan_schedule, plan_schedule_deletion, plan_token,
-            plan_volume, pool, pools, read_chunk, rebalance, rekey_volume, remote, remotes, remove_controller,
-            remove_orphans, renew_token, renew_transfer, replace_pool, replicas, restore, restore_backup,
-            retire_volume, roll_back, roll_back_engines, schedule, schedules, scrub, set_cordoned,
-            set_replica_count, snapshot, snapshot_blocks, snapshots, start_export, start_import,
-            start_rebalance, status, succeed_authority, tenant, tenant_join_token, tenants, tokens,
+            engine_rollout, engines, events, finish_import, follow_events, io, lose_node, mirror, mirrors,
+            mounts, new, node, node_with_details, nodes, nodes_with_details, ok_to_stop, orphans, per_url,
+            plan, plan_adoption, plan_backup, plan_backup_deletion, plan_backup_job_cancellation,
+            plan_backup_restore, plan_backup_verification, plan_class, plan_class_change, plan_cordoned,
+            plan_engine_rollback, plan_engine_upgrade, plan_export, plan_import, plan_node_update, plan_rekey,
+            plan_remote, plan_remote_change, plan_remote_deletion, plan_replica_count, plan_schedule,
+            plan_schedule_deletion, plan_token, plan_volume, pool, pool_details, pools, pools_with_details,
+            read_chunk, rebalance, rekey_volume, remote, remotes, remove_controller, remove_orphans,
+            renew_token, renew_transfer, replace_pool, replicas, restore, restore_backup, retire_volume,
+            roll_back, roll_back_engines, schedule, schedules, scrub, sessions, set_cordoned,
+            set_replica_count, snapshot, snapshot_blocks, snapshot_details, snapshots, snapshots_with_details,
+            start_export, start_import, start_rebalance, status, succeed_authority, target, target_secrets,
+            targets, tenant, tenant_details, tenant_join_token, tenants, tenants_details, tokens,
             tokens_with_details, tombstones, transfer_leader, undo_roll_back, undrain_node, update_node,
             upgrade_engines, urls, verify_backup, volume, volume_details, volume_metrics, volumes,
-            volumes_with_details, with_timeout, with_token, write_chunk
+            volumes_with_details, volumes_without_backup, webhooks, with_timeout, with_token, write_chunk
         }
         Error { problem }
         EventStream { next }
@@ -125,6 +161,13 @@ mod client {
     }
 
     const _: fn(&Client, &mut Vec<u8>) = |client, out| drop(client.backup(true, out));
+    const _: fn(&Client, stor_api::calls::Call<()>) = |client, call| drop(client.send(call));
+}
+
+mod kubernetes {
+    use stor_api::kubernetes::{
+        ACCESS_MODES, BLOCK, CLAIM, DRIVER, FILE_SYSTEM, MOUNT_OPTIONS, NAMESPACE, UNKNOWN, VOLUME,
+    };
 }
 
 mod maintenance {
@@ -151,6 +194,11 @@ mod name {
             Reserved { kind, name }, Tag { tag }, TagTwice { tag }, TooManyTags { count },
             PropertyKey { key }, PropertyValue { key }, TooManyProperties { count }
         }
+        TransportKind { Ublk, Nbd, Fuse, Socket, None }
+    }
+
+    members! {
+        TransportKind { ALL, NAMES, as_str, from_name, has_clients, is_block_device }
     }
 }
 
@@ -171,7 +219,7 @@ mod name_linstor {
 mod objects {
     use stor_api::objects::{
         self as api, CATALOGUE_VOLUME, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE,
-        DEFAULT_SILENCE_TIMEOUT_MS, SCHEDULE_PROPERTY,
+        DEFAULT_SILENCE_TIMEOUT_MS, LOCALITY_PROPERTY, SCHEDULE_PROPERTY,
     };
 
     structs! {
@@ -188,31 +236,39 @@ mod objects {
         Backup {
             remote, volume, name, tenant, volume_id, snapshot_id, cluster_id, size_bytes, data_bytes,
             read_bytes, uploaded_bytes, sector_size, wrapped_key, class, replicas, properties, schedule,
-            created, finished, error, ..
+            created, finished, error, damage, ..
         }
         BackupJob {
-            id, kind, state, remote, volume, name, target, tenant, schedule, nodes, done_bytes, total_bytes,
-            read_bytes, uploaded_bytes, reason, created, finished, ..
+            id, kind, state, remote, volume, name, target, in_place, snapshot, tenant, schedule, nodes,
+            done_bytes, total_bytes, read_bytes, uploaded_bytes, downloaded_bytes, reason, created, finished,
+            ..
         }
-        BackupSpec { volume, name, .. }
+        BackupSpec { volume, name, full, .. }
         CatalogueInfo { cluster_id, history, generation, restored, applied }
         Check { code, severity, message, objects, remedy }
+        ChecksumChange { checksums, .. }
+        ChecksumStatus {
+            state, percent, unconfirmed_bytes, reason, lost_offsets, repaired_from_last_copy,
+            snapshots_pending, snapshots_repaired, snapshots_unverified, damaged_snapshots, ..
+        }
         Class { spec, volumes, revision }
         ClassChange {
             replicas, pool, tags, transport, spread, together, scrub_days, sector_size, silence_timeout_ms,
-            request_timeout_ms, ..
+            request_timeout_ms, checksums, locality, ..
         }
-        ClassDetails { spec, volumes, revision, .. }
+        ClassDetails { spec, ceiling, volumes, revision, .. }
         ClassRequest {
             name, replicas, pool, tags, transport, spread, together, scrub_days, sector_size,
-            silence_timeout_ms, request_timeout_ms, ..
+            silence_timeout_ms, request_timeout_ms, locality, checksums, ..
         }
         ClassSpec { name, replicas, pool, tags, transport, spread, together, scrub_days }
+        ClusterHistory { io, pools, .. }
         Controller { name, id, api_address, peer_address, role, online, lag }
         Counters {
             reads, read_bytes, writes, written_bytes, flushes, resynced_bytes, repaired_bytes, snapshots,
             held_last_us, held_longest_us, held_p99_us
         }
+        DamagedSnapshot { name, node, sectors, offsets, .. }
         Deletion { name, id, left_behind }
         Disk { node, path, size_bytes, model, serial, rotational, in_use, wipeable, version }
         Engine { volume, node, version, build, outdated, can_roll_back, reason, .. }
@@ -224,6 +280,7 @@ mod objects {
         }
         EngineUpgradeSpec { volumes, node, canaries, soak_seconds, batch, .. }
         Event { seq, time, severity, kind, object, message }
+        GroupMapping { group, role, tenant, .. }
         Identity { name, role, tenant, operations, .. }
         IoRates {
             read_iops, write_iops, read_bytes_per_second, write_bytes_per_second, read_latency_seconds,
@@ -233,7 +290,20 @@ mod objects {
         IoSample { time, rates, .. }
         JoinToken { role, name, token, expires_at }
         JoinTokenSpec { role, name }
+        LastBackup { remote, name, created, .. }
         Limits { iops, bytes_per_second }
+        LocalityStatus { local, reason, .. }
+        Login { url, secret, session, .. }
+        LoginMethods { oidc, .. }
+        LoginRequest { verifier, redirect_uri, response, console, .. }
+        Mirror {
+            name, remote, source, volume_id, tenant, state, generation, size_bytes, encrypted, properties,
+            backup, data_time, snapshot, diverged_snapshot, group, max_age_seconds, behind, job, conflict,
+            reason, warnings, created, ..
+        }
+        MirrorSpec { name, remote, source, tenant, class, replicas, max_age_seconds, .. }
+        MirrorSwitch { names, all, tenant, group, selector, remote, successor, .. }
+        MirrorsSwitched { mirrors, .. }
         Mount { node, path, filesystem, capacity_bytes, free_bytes }
         NamedIo { name, rates, .. }
         NewToken { name, role, token, expires_at }
@@ -250,9 +320,14 @@ mod objects {
         NodeFinding { check, subject, result, message, remedy, .. }
         NodeSpec { name, address, kind, properties, tenant }
         NodeUpdate { properties, address, .. }
+        OidcSettings {
+            issuer, client_id, client_secret, ca_certificates, scopes, groups_claim, name_claim,
+            session_seconds, mappings, ..
+        }
         Orphan { node, pool, name, what, bytes, refusals, error }
         OrphanRemoval { names }
         Page<()> { items, next }
+        PlacementRules { pool, tags, spread, together, .. }
         PlacementVerdict { node, pool, chosen, reason }
         Plan { steps, placement }
         Pool {
@@ -261,16 +336,21 @@ mod objects {
             room_bytes, snapshots, replicas, checked, revision
         }
         PoolChange { tags, overprovision }
+        PoolDetails { pool, checksum_errors, checksum_repairs, last_checksum_error, full_in_seconds, .. }
+        PoolHistory { name, usage, .. }
         PoolSpec { name, node, dir, lvm_thin, devices, adopt, wipe, shown, tags, overprovision }
         Rekey { old_wrapped_key, new_wrapped_key, .. }
         Remote {
-            name, url, endpoint, region, instance_credentials, encrypted, max_bytes_per_second, tenants,
-            created, revision, ..
+            name, url, endpoint, region, proxy, virtual_hosted, instance_credentials, encrypted,
+            max_bytes_per_second, tenants, created, revision, warning, ..
         }
-        RemoteChange { credentials, max_bytes_per_second, grant, revoke, .. }
+        RemoteChange {
+            credentials, max_bytes_per_second, grant, revoke, endpoint, region, ca_certificates, proxy,
+            virtual_hosted, ..
+        }
         RemoteSpec {
-            name, url, endpoint, region, credentials, instance_credentials, ca_certificates, passphrase,
-            max_bytes_per_second, tenants, ..
+            name, url, endpoint, region, credentials, instance_credentials, ca_certificates, proxy,
+            virtual_hosted, passphrase, max_bytes_per_second, tenants, ..
         }
         Replica {
             volume, id, node, pool, state, in_sync, reason, allocated_bytes, resync_percent,
@@ -278,18 +358,25 @@ mod objects {
         }
         ReplicaCountChange { replicas, min_in_sync, .. }
         ReplicaSpec { node, pool, replaces }
+        RestoreInto { volume, .. }
         RestoreRequest {
             name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync, nodes, ..
         }
         RestoreSpec { name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync }
         Schedule {
-            name, cron, target, remote, keep, keep_daily, keep_weekly, keep_monthly, state, last_run,
-            next_run, missed, volumes, snapshots, failed_volumes, failures, created, revision, ..
+            name, cron, target, remote, freeze, keep, keep_daily, keep_weekly, keep_monthly, time_zone, group,
+            verify_every, full_every, paused, state, last_run, next_run, missed, volumes, snapshots,
+            failed_volumes, failures, created, revision, ..
+        }
+        ScheduleChange {
+            cron, time_zone, volume, class, selector, freeze, group, keep, keep_daily, keep_weekly,
+            keep_monthly, verify_every, full_every, paused, ..
         }
         ScheduleFailure { volume, run, reason, .. }
+        ScheduleRun { schedule, run, name, volumes, remote, .. }
         ScheduleSpec {
-            name, cron, volume, class, selector, catalogue, remote, keep, keep_daily, keep_weekly,
-            keep_monthly, ..
+            name, cron, volume, class, selector, catalogue, remote, freeze, keep, keep_daily, keep_weekly,
+            keep_monthly, time_zone, group, verify_every, full_every, paused, ..
         }
         ScheduleTarget { volume, class, selector, catalogue, .. }
         Scrub {
@@ -298,22 +385,36 @@ mod objects {
         }
         ScrubSpec { check_only, prefer, bytes_per_second }
         Secret { 0: value }
+        Session { id, user, role, tenant, kind, created, expires_at, .. }
         Snapshot {
             volume, name, id, size_bytes, state, reason, created, group, copies, wanted_copies, revision
         }
         SnapshotBlocks { size_bytes, parts, next }
         SnapshotCopy { replica, node, pool, state, reason, allocated_bytes, own_bytes, copied_bytes }
+        SnapshotDetails { snapshot, freeze, .. }
         SnapshotPart { offset, length }
         SnapshotSpec { volume, name }
+        SnapshotsRequest { snapshots, freeze, .. }
         SnapshotsSpec { snapshots }
         Status { cluster_id, version, health, checks, controllers, nodes, pools, volumes, work }
         StatusNodes { storage_online, storage, diskless_online, diskless }
         StatusPool { name, nodes, filesystems, capacity_bytes, free_bytes }
+        StopCheck { name, ok, obstacles, .. }
+        StopObstacle { object, message, remedy, .. }
+        Target {
+            name, volume, protocol, address, port, qualified_name, initiators, authentication, nodes, gateway,
+            standby, sector_size, state, reason, created, revision, ..
+        }
+        TargetChange { allow, disallow, rotate, secret, nodes, .. }
+        TargetMove { node, .. }
+        TargetSecrets { secrets, .. }
+        TargetSpec { name, volume, protocol, address, initiators, nodes, secret, no_authentication, .. }
         Tenant {
             name, pools, quota_bytes, quota_volumes, quota_snapshots, bytes, volumes, snapshots, nodes,
             created, revision
         }
         TenantChange { pools, quota_bytes, quota_volumes, quota_snapshots }
+        TenantDetails { tenant, ceiling, .. }
         TenantSpec { name, pools, quota_bytes, quota_volumes, quota_snapshots }
         Token { name, role, created, expires_at, tenant, revision }
         TokenDetails { token, networks, .. }
@@ -324,6 +425,7 @@ mod objects {
             volume, volume_id, replica, node, pool, size_bytes, allocated_bytes, state, reason, deleted
         }
         Transport { name, available, remedy }
+        UsageSample { time, used_bytes, capacity_bytes, .. }
         Volume {
             name, id, size_bytes, growing_to_bytes, class, tenant, properties, limits, blank, state, reason,
             epoch, config, min_in_sync, replicas, attachments, scrub, created, revision
@@ -331,15 +433,20 @@ mod objects {
         VolumeAdoption { id, force, tenant }
         VolumeChange { size_bytes, min_in_sync, properties, limits, class }
         VolumeDetails {
-            volume, sector_size, encrypted, wrapped_key, open_on, idle_on, growing_on, retired, ..
+            volume, sector_size, encrypted, wrapped_key, open_on, idle_on, offline_running, offline_writing,
+            offline_unused, growing_on, retired, protected, checksums, locality, last_backup, schedules,
+            standby, restore_incomplete, effective_limits, rules, ..
         }
         VolumeRequest {
             name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant,
-            sector_size, wrapped_key, nodes, ..
+            sector_size, wrapped_key, nodes, checksums, ..
         }
         VolumeSpec {
             name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant
         }
+        Webhook { name, origin, min_severity, last_delivery, revision, .. }
+        WebhookDelivery { time, delivered, result, .. }
+        WebhookSpec { name, url, secret, min_severity, ca_certificates, .. }
     }
 
     enums! {
@@ -348,20 +455,27 @@ mod objects {
         BackupJobKind { Backup, Restore, Verify, Delete; _ }
         BackupJobState { Queued, Running, Done, Failed; _ }
         CheckResult { Passed, Warning, TooOld, Offline, Failed; _ }
+        ChecksumState { Off, Converting, On; _ }
+        Checksums { On, Off; _ }
         ControllerRole { Leader, Follower, Learner }
         EngineRolloutState { None, Canary, Soak, Upgrading, RollingBack, Upgraded, RolledBack; _ }
         Health { Ok, Warn, Err }
+        Locality { Off, BestEffort; _ }
         MemberRole { Node, Controller }
+        MirrorState { Syncing, Standby, Promoting, Primary, Demoting, Rejoining; _ }
         NodeKind { Storage, Diskless }
         NodeLeaving { Drain, Lost }
         NodeState { Online, Offline, New }
         PoolState { Ready, Pending, Failed, Offline }
         ReplicaState { Creating, InSync, Stale, Syncing, Offline, Failed, Deleting }
-        ScheduleState { Ready, Running, Missed, Failed; _ }
+        ScheduleState { Ready, Running, Missed, Failed, Paused, Empty; _ }
         ScrubState { Running, Complete, TooMuch, Cancelled, Overdue }
         Severity { Info, Warning, Error }
         SnapshotCopyState { Creating, Present, Copying, Missing, Failed, Offline, Deleting }
+        SnapshotFreeze { Requested, Frozen, Skipped; _ }
         SnapshotState { Creating, Ready, Failed, Deleting }
+        TargetProtocol { Iscsi, NvmeTcp; _ }
+        TargetState { Creating, Serving, Starting, Moving, Unavailable, Deleting; _ }
         TokenRole { Tenant, Viewer, Operator, Admin }
         TombstoneState { Removing, Offline, Failed }
         VolumeState { Creating, Healthy, Degraded, Unknown, Suspended, Failed, CatalogueBehind, Deleting }
@@ -370,19 +484,36 @@ mod objects {
     members! {
         BackupJobKind { word }
         BackupJobState { is_finished, word }
+        Checksums { is_on }
         ClassChange { apply_to }
         EngineIssue { new }
         EngineRollout { progress }
+        GroupMapping { new }
         Identity { new }
+        LastBackup { new }
+        Limits { is_unlimited }
+        LocalityStatus { new }
+        Mirror { manifests }
+        MirrorState { word }
         NodeCheck { new }
         ReplicaCountChange { new }
         RestoreRequest { into_parts }
-        Schedule { describe_retention }
+        Schedule { describe_retention, effective_state }
         ScheduleFailure { new }
         ScheduleState { word }
+        SnapshotDetails { new }
+        SnapshotFreeze { describe }
+        SnapshotsRequest { new }
+        StopCheck { new }
+        StopObstacle { new }
+        Target { connect_commands }
+        TargetProtocol { port, word }
+        TargetState { ALL, word }
+        TenantDetails { new }
         TokenDetails { new }
         TokenRole { word }
-        VolumeDetails { new }
+        VolumeDetails { attach_obstacle, new }
+        Webhook { new }
     }
 
     // A function with an `impl Trait` parameter can be named only with its types.
@@ -429,6 +560,7 @@ mod transfer {
     };
 
     structs! {
+        ContentChecksum { .. }
         ExportRequest { id, volume, snapshot, .. }
         ImportRequest { id, volume, .. }
         ImportSummary { checksum, image_bytes, .. }
