@@ -21,6 +21,8 @@ const RELEASES_VAR: &str = "STOR_TESTS_RELEASES";
 /// What the programs of a release announce about themselves.
 struct Release {
     version: &'static str,
+    /// The version that they print and report.
+    reported_version: &'static str,
     feature_version: u32,
     satellite_features: u64,
 }
@@ -29,7 +31,7 @@ impl Release {
     /// The notices about its controllers and its satellites. This build has the version number of the last
     /// release until the next one, so there may be none.
     fn skew(&self) -> (Option<&'static str>, Option<&'static str>) {
-        let is_older = self.version != env!("CARGO_PKG_VERSION");
+        let is_older = self.reported_version != env!("CARGO_PKG_VERSION");
         (
             (is_older || self.feature_version != feature_version::NEWEST)
                 .then_some("CONTROLLER_VERSION_SKEW"),
@@ -59,6 +61,7 @@ fn wait_skew(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<()> {
 fn cluster_of_0_1_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
     upgrade(&Release {
         version: "0.1.0",
+        reported_version: "0.1.0",
         feature_version: feature_version::PERSISTENT_MISMATCHES,
         satellite_features: 0,
     })
@@ -68,14 +71,25 @@ fn cluster_of_0_1_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()>
 fn cluster_of_0_2_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
     upgrade(&Release {
         version: "0.2.0",
+        reported_version: "0.2.0",
         feature_version: feature_version::ANNOTATIONS,
         satellite_features: 0x3_ff01,
     })
 }
 
 #[test]
+fn cluster_of_0_3_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
+    upgrade(&Release {
+        version: "0.3.0",
+        reported_version: "0.2.0",
+        feature_version: feature_version::TEAMS,
+        satellite_features: 0x70f_ff01,
+    })
+}
+
+#[test]
 fn released_clients_work_beside_an_api_certificate() -> anyhow::Result<()> {
-    let releases = [programs("0.1.0")?, programs("0.2.0")?];
+    let releases = [programs("0.1.0")?, programs("0.2.0")?, programs("0.3.0")?];
     cluster::with(|cluster| {
         certificate::install(cluster)?;
         releases
@@ -87,7 +101,8 @@ fn released_clients_work_beside_an_api_certificate() -> anyhow::Result<()> {
 fn upgrade(release: &Release) -> anyhow::Result<()> {
     let version = release.version;
     let (controller_skew, satellite_skew) = release.skew();
-    let can_upgrade_engines = release.satellite_features & Features::ENGINE_CHANGES.bits() != 0;
+    let features = Features::shared_with(release.satellite_features);
+    let can_upgrade_engines = features.contains(Features::ENGINE_CHANGES);
     let programs = programs(version)?;
     // Until the satellite changes after a release, it may be the same file, and no engine would be outdated.
     let is_same_build =
@@ -112,9 +127,18 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             load.volume.wait_in_sync()?;
             cluster.wait_healthy()
         };
+        // A release that can freeze must do so at every step. An older one must refuse.
+        let try_freeze = |line: &str, status, refusal: &str| {
+            if features.contains(Features::FREEZE) {
+                storctl(cluster, line, 0)?;
+            } else {
+                ensure!(storctl(cluster, line, status)?.contains(refusal));
+            }
+            anyhow::Ok(())
+        };
         cluster.install_this_build()?;
         let freeze = format!("snapshot create {name} --freeze");
-        ensure!(storctl(cluster, &freeze, 2)?.contains("freeze"));
+        try_freeze(&freeze, 2, "freeze")?;
 
         restart("c1")?;
         storctl(cluster, "controller transfer-leader c1", 0)?;
@@ -128,7 +152,7 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             ensure!(storctl(cluster, "engine upgrade", 4)?.contains("until every controller is upgraded"));
         }
         let schedule = format!("schedule create daily --cron @daily --keep 1 --volume {name} --freeze");
-        ensure!(storctl(cluster, &schedule, 4)?.contains("until every controller is upgraded"));
+        try_freeze(&schedule, 4, "until every controller is upgraded")?;
         CONTROLLERS.into_iter().skip(1).try_for_each(restart)?;
         wait_skew(cluster, satellite_skew.as_slice())?;
 
@@ -136,7 +160,7 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
         if !can_upgrade_engines {
             ensure!(storctl(cluster, "engine upgrade", 0)?.contains("the satellite of node k1 is too old"));
         }
-        ensure!(storctl(cluster, &freeze, 4)?.contains("too old to freeze"));
+        try_freeze(&freeze, 4, "too old to freeze")?;
         restart(CLIENT)?;
         wait_skew(cluster, &["ENGINES_OUTDATED"])?;
         ensure!(
@@ -144,10 +168,15 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             "the engine did not survive its satellite"
         );
 
-        storctl(cluster, &format!("volume set {name} --checksums on"), 0)?;
-        load.volume.wait_checksums("waits for its engine", |status| {
-            status.reason.contains("engine on node k1 is too old")
-        })?;
+        if features.contains(Features::CHECKSUMS) {
+            load.volume
+                .wait_checksums("has kept them", |status| status.state == ChecksumState::On)?;
+        } else {
+            storctl(cluster, &format!("volume set {name} --checksums on"), 0)?;
+            load.volume.wait_checksums("waits for its engine", |status| {
+                status.reason.contains("engine on node k1 is too old")
+            })?;
+        }
         for (command, outdated) in [
             ("upgrade --soak 1s", 0),
             ("rollback", 1),
