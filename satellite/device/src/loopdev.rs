@@ -412,6 +412,21 @@ pub fn detach(number: u32, backing: &Path) -> Result<Detached, DetachError> {
     Ok(Detached::WhenClosed)
 }
 
+/// Undoes a [`detach`] that returned [`Detached::WhenClosed`], unless the device has been closed since.
+pub fn cancel_detach(number: u32, backing: &Path) -> io::Result<()> {
+    let device = match File::open(node(number)) {
+        Err(error) if error.raw_os_error() == Some(libc::ENXIO) => return Ok(()),
+        opened => opened?,
+    };
+    if is_attached_to(number, backing) {
+        // These flags lack `LO_FLAGS_AUTOCLEAR`, which the detach has set. The ioctl ignores the others.
+        let info = LoopConfig::new(0, backing, AttachOptions::default()).info;
+        // SAFETY: `info` has the kernel's layout and is only read during the call.
+        unsafe { call::set_status(device.as_raw_fd(), &raw const info) }?;
+    }
+    Ok(())
+}
+
 /// Lists the devices that are attached to a file. `backing` is the path as the kernel reports it: absolute
 /// and without symlinks. Devices from other mount namespaces are matched by their paths in those namespaces,
 /// so containers on one machine must use distinct paths.

@@ -102,6 +102,14 @@ fn loop_device_is_attached_resized_and_detached() {
         open_data(&device.path, OpenData::Existing).unwrap().size,
         16 << 20
     );
+    // A cancelled detach does not take effect on the last close.
+    assert_eq!(
+        loopdev::detach(device.number, &path).unwrap(),
+        Detached::WhenClosed
+    );
+    loopdev::cancel_detach(device.number, &path).unwrap();
+    drop(block);
+    let block = File::open(&device.path).unwrap();
     // The device is still open, so it is detached on the last close.
     assert_eq!(
         loopdev::detach(device.number, &path).unwrap(),

@@ -34,7 +34,7 @@ use super::device::{
     Connected, DeviceError, DeviceSpec, Devices, DrbdLink, ExistingDevice, Owner, Teardown, failed,
 };
 use super::device_holders::{ensure_not_open, users};
-use super::drbd_link::{self, DrbdLinks};
+use super::drbd_link::DrbdLinks;
 use super::loop_record;
 use super::nbd::NbdDevices;
 use super::ublk::UblkDevices;
@@ -399,17 +399,21 @@ impl Devices for KernelDevices {
         }
         for device in &devices {
             let name = format!("loop{}", device.number);
-            // Detaching an open loop device makes it vanish at its last close, and leaves its links behind.
-            if !force && drbd_link::is_recorded(&self.paths, volume) {
+            // An open loop device would vanish at its last close, even if the detach is withdrawn by then.
+            if !force {
                 ensure_not_open(&name, &device.path)?;
             }
             match loopdev::detach(device.number, &file) {
                 Ok(Detached::Now) => {}
                 // Processes that still have the device open only get I/O errors from now on.
                 Ok(Detached::WhenClosed) if force => {}
-                Ok(Detached::WhenClosed) | Err(DetachError::Busy { .. }) => {
+                // The check above misses a user that has just arrived or is in another PID namespace.
+                Ok(Detached::WhenClosed) => {
+                    loopdev::cancel_detach(device.number, &file)
+                        .map_err(|error| failed("cancel the detach of", &device.path, error))?;
                     return Err(DeviceError::Busy(users(&name, &device.path)));
                 }
+                Err(DetachError::Busy { .. }) => return Err(DeviceError::Busy(users(&name, &device.path))),
                 Err(error) => return Err(DeviceError::Failed(error.to_string())),
             }
         }
