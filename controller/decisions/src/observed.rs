@@ -56,6 +56,9 @@ const MAX_UNREGISTERED_NODES: usize = 64;
 /// The last report of each node, shared with the snapshots until it changes.
 type Reports = Arc<BTreeMap<String, Arc<NodeReport>>>;
 
+/// The volumes whose detach from a node was withdrawn, each with a revision at which it was still requested.
+type Withdrawals = BTreeMap<(VolumeId, String), u64>;
+
 /// A snapshot of the latest reports of all nodes.
 #[derive(Clone, Debug)]
 pub struct Observations {
@@ -64,6 +67,7 @@ pub struct Observations {
     presumed: BTreeSet<String>,
     unregistered: Vec<String>,
     conflicts: Vec<Conflict>,
+    withdrawals: Arc<Withdrawals>,
     /// How long this leader has been receiving reports.
     leader_uptime: Duration,
     /// Overdue operations, as of the leader's last scan.
@@ -91,6 +95,7 @@ impl Observations {
             presumed: BTreeSet::new(),
             unregistered: Vec::new(),
             conflicts: Vec::new(),
+            withdrawals: Arc::default(),
             leader_uptime: Duration::MAX,
             overdue: Arc::default(),
             locality_obstacles: Arc::default(),
@@ -199,6 +204,17 @@ impl Observations {
             .is_some_and(|engine| engine.state() == EngineState::Stopping && !engine.system_error.is_empty())
     }
 
+    /// Whether a withdrawn detach may still be on its way to the node, which would start to carry it out. From
+    /// then on, the node itself reports the engine as stopping.
+    pub fn is_detach_in_transit(&self, node: &str, volume: VolumeId) -> bool {
+        let engine = self.last(node).and_then(|report| report.engines.get(&volume));
+        let requested = self.withdrawals.get(&(volume, node.to_owned()));
+        // An older satellite reports no revision.
+        engine
+            .zip(requested)
+            .is_some_and(|(engine, requested)| (1..*requested).contains(&engine.desired_revision))
+    }
+
     /// Whether a pending detach is completed without its node. A device that was in use may still be, because its
     /// engine outlives the satellite, so only a user may force that detach.
     pub fn is_detach_abandoned(&self, node: &str, volume: VolumeId, leader_uptime: Duration) -> bool {
@@ -274,6 +290,7 @@ pub struct Observed {
     /// Machines that run with the identity of another machine.
     pub duplicates: Duplicates,
     changes: watch::Sender<u64>,
+    withdrawals: watch::Sender<Arc<Withdrawals>>,
     overdue: watch::Sender<Arc<Overdue>>,
     locality_obstacles: watch::Sender<Arc<LocalityObstacles>>,
     controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
@@ -288,6 +305,7 @@ impl Default for Observed {
             unregistered: Mutex::default(),
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
+            withdrawals: watch::Sender::default(),
             overdue: watch::Sender::default(),
             locality_obstacles: watch::Sender::default(),
             controller_directories: watch::Sender::default(),
@@ -314,6 +332,21 @@ impl Observed {
         if unregistered.len() < MAX_UNREGISTERED_NODES || unregistered.contains_key(node) {
             unregistered.insert(node.to_owned(), Instant::now());
         }
+    }
+
+    /// Records that the detach which `row` requests from `node` is about to be withdrawn. A new leader need not
+    /// know: its sessions start with the current desired state.
+    pub fn record_withdrawal(&self, node: &str, row: &VolumeRow) {
+        let observed = self.snapshot();
+        let is_over = |(volume, node): &(VolumeId, String), revision: &u64| {
+            observed.withdrawals.get(&(*volume, node.clone())) == Some(revision)
+                && !observed.is_detach_in_transit(node, *volume)
+        };
+        self.withdrawals.send_modify(|all| {
+            let all = Arc::make_mut(all);
+            all.retain(|key, revision| !is_over(key, revision));
+            all.insert((row.volume, node.to_owned()), row.revision);
+        });
     }
 
     /// Discards all reports. Reports from an earlier leadership term are out of date.
@@ -369,6 +402,7 @@ impl Observed {
             .map(|(node, _)| node.clone())
             .collect();
         observations.conflicts = self.duplicates.conflicts(observations.now);
+        observations.withdrawals = Arc::clone(&self.withdrawals.borrow());
         observations.overdue = Arc::clone(&self.overdue.borrow());
         observations.locality_obstacles = Arc::clone(&self.locality_obstacles.borrow());
         observations.controller_directories = Arc::clone(&self.controller_directories.borrow());

@@ -40,7 +40,7 @@ use self::preparation::Preparation;
 use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, DrbdLink, ExistingDevice};
 use super::engine_link::{Link, LinkEvent};
 use super::keys::SearchResult;
-use super::next_step::{self, Device, Step};
+use super::next_step::{self, Device, Goal, Step};
 use super::process::{self, ProcessId, SecondaryRecord};
 use super::{Context, Wanted, drbd_link};
 use crate::catalogue_requests::Reply;
@@ -178,6 +178,8 @@ pub(super) struct VolumeTask {
     key: KeyState,
     used_epoch: Epoch,
     running: Option<Running>,
+    /// A detach is requested, or was withdrawn while one of its steps can still take effect.
+    detaching: bool,
     change: ChangeState,
     drbd: DrbdState,
     target: VolumeTarget,
@@ -263,6 +265,7 @@ impl VolumeTask {
             key: KeyState::NotNeeded,
             used_epoch: used,
             running: None,
+            detaching: false,
             change,
             drbd,
             failures: 0,
@@ -323,7 +326,9 @@ impl VolumeTask {
                 self.sync_configuration();
                 let change_due = self.advance_change(now);
                 self.stop_unneeded_keeper();
-                let step = self.after_file_server(next_step::next(&self.facts(), now), now);
+                let facts = self.facts();
+                self.track_detach(facts.goal);
+                let step = self.after_file_server(next_step::next(&facts, now), now);
                 match self.after_target(step) {
                     Step::Wait(until) => {
                         let drbd_due = self.advance_drbd(now);
@@ -437,11 +442,27 @@ impl VolumeTask {
             volume.row = latest.row.clone();
         }
         self.apply_row(volume);
-        if !engine.stop && self.engine.as_ref().is_some_and(|before| before.stop) {
-            // The detach was withdrawn, so no later removal of the device will clear its error.
+        self.engine = Some(*engine);
+    }
+
+    /// Updates [`Self::detaching`]. A step that has started cannot be cancelled, so a withdrawn detach ends only
+    /// when its result is known.
+    fn track_detach(&mut self, goal: Goal) {
+        if !(self.detaching && matches!(goal, Goal::Serve(_))) {
+            self.detaching = matches!(goal, Goal::Stop(_));
+            return;
+        }
+        self.detaching = self.operation_since.is_some()
+            || !matches!(self.writeback, Writeback::NotStarted)
+            || self
+                .running
+                .as_ref()
+                .is_some_and(|engine| engine.stopping.is_some())
+            || self.request_pending;
+        if !self.detaching {
+            // No later removal of the device will clear its error.
             self.device_error.clear();
         }
-        self.engine = Some(*engine);
     }
 
     fn apply_row(&mut self, mut volume: Volume) {

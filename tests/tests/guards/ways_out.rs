@@ -1,10 +1,12 @@
 //! Planned stops, a mistaken detach, and a volume of which only a stale replica is left.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::ensure;
 use stor_api::objects::NodeState;
-use stor_tests::cluster::{self, CLIENT};
+use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::{skip, wait};
@@ -72,6 +74,54 @@ fn detach_of_a_mounted_volume_can_be_withdrawn() -> anyhow::Result<()> {
         }
         files.unmount()?;
         volume.detach("s3")
+    })
+}
+
+/// Attaches `db1` on `s3`, opens its device, and requests a detach. The device must work after `body`.
+fn with_blocked_detach(
+    test: &str,
+    body: impl FnOnce(&Cluster, File) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    cluster::with_failpoints(|cluster| {
+        if let Some(missing) = skip::missing_transport(cluster, "s3", "fuse")? {
+            skip::skipped(test, missing);
+            return Ok(());
+        }
+        let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
+        let path = volume.attach("s3", "fuse", false)?.device;
+        let device = File::open(&path)?;
+        storctl(cluster, "volume detach db1 --no-wait")?;
+        wait::until(wait::LONG, "the device is busy", || {
+            Ok(volume.attachment("s3")?.reason.contains("in use"))
+        })?;
+        body(cluster, device)?;
+        ensure!(
+            File::open(&path)?.read(&mut [0; 4096])? == 4096,
+            "{path} is empty"
+        );
+        volume.detach("s3")
+    })
+}
+
+#[test]
+fn open_device_outlasts_a_withdrawn_detach() -> anyhow::Result<()> {
+    with_blocked_detach("a withdrawn detach", |cluster, device| {
+        storctl(cluster, "volume detach db1 --cancel")?;
+        drop(device);
+        Ok(())
+    })
+}
+
+#[test]
+fn withdrawal_waits_for_a_removal_in_progress() -> anyhow::Result<()> {
+    with_blocked_detach("a withdrawn detach", |cluster, device| {
+        let close = || {
+            drop(device);
+            Ok(())
+        };
+        let withdraw = || refused(cluster, "volume detach db1 --cancel --timeout 3s", "timed out");
+        cluster.pause_at("s3", "device-taken-down", close, withdraw)?;
+        storctl(cluster, "volume attach db1 --node s3").map(drop)
     })
 }
 

@@ -67,6 +67,7 @@ pub fn attach<'a>(
                     return Ok(Done::Planned(plan(vec![step])));
                 }
                 drop(view);
+                ctx.cluster().observed.record_withdrawal(&spec.node, &row.row);
                 ctx.propose(action).await??;
                 // What follows is a repeated attach, or a new one if the detach has just finished.
                 continue;

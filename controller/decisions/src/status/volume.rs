@@ -499,7 +499,7 @@ fn attachment_state(
             format!("node {node} has not reported yet"),
         );
     }
-    if stored.detaching {
+    if stored.detaching || observed.is_detach_in_transit(node, row.row.volume) {
         let reason = engine.map_or_else(String::new, |e| e.reason.clone());
         return (AttachmentState::Detaching, reason);
     }

@@ -65,6 +65,10 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .and_then(|engine| engine.wrapped_key.clone())
             .unwrap_or_default(),
         desired_attachment: task.engine.as_ref().map_or(0, |engine| engine.attachment),
+        desired_revision: task
+            .engine
+            .as_ref()
+            .map_or(0, |engine| engine.volume.row.revision),
         version: running.map(|running| running.version.clone()).unwrap_or_default(),
         build: running.map(|running| running.build.clone()).unwrap_or_default(),
         change: task.change.record.status(),
@@ -144,7 +148,7 @@ fn stage_name(stage: SnapshotStage) -> &'static str {
 
 fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> {
     use proto::EngineState as Reported;
-    let stopping = matches!(goal, Goal::Stop(_) | Goal::Nothing | Goal::Halt);
+    let stopping = task.detaching || matches!(goal, Goal::Stop(_) | Goal::Nothing | Goal::Halt);
     let Some(running) = &task.running else {
         let reported = if stopping {
             Reported::Stopping

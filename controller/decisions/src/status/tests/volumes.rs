@@ -90,6 +90,24 @@ fn volume_state_follows_replica_and_engine_state() {
 }
 
 #[test]
+fn report_from_before_a_withdrawn_detach_does_not_count_as_attached() {
+    let (observed, mut row) = (crate::observed::Observed::default(), volume());
+    row.row.revision = 20;
+    observed.record_withdrawal("k1", &row.row);
+    for (desired_revision, expected) in [
+        (19, AttachmentState::Detaching),
+        (21, AttachmentState::Attached),
+        (0, AttachmentState::Attached),
+    ] {
+        let mut report = Cluster::new().k1;
+        report.engines[0].desired_revision = desired_revision;
+        observed.record("k1", NodeReport::new(report, Instant::now(), String::new()));
+        let attachments = status::user_attachments(&row, &observed.snapshot());
+        assert_eq!(attachments[0].state, expected, "{desired_revision}");
+    }
+}
+
+#[test]
 fn attachment_state_follows_engine_state() {
     let state = |row: &row::Volume, observed: &Observations| status::user_attachments(row, observed)[0].state;
     for (engine_state, expected) in [
