@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use stor_api::objects::NodeState;
+use stor_api::objects::{AttachmentState, NodeState};
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{CLIENT, Cluster, POOL};
 use stor_tests::history::History;
@@ -17,7 +17,7 @@ use stor_tests::{process, wait};
 
 use super::api::{Api, IN_USE, RD, RG, is_diskful};
 use super::guest::{Guest, SLOTS, verify};
-use super::{by_res, check_nothing_is_left, dev, items, with_devices};
+use super::{by_res, check_nothing_is_left, dev, items, storctl, with_devices};
 
 pub(super) const GROUP: &str = "pve_Rg";
 pub(super) const DISK: &str = "pm-1a2b3c4d";
@@ -332,6 +332,62 @@ fn disk_of_running_guest_is_neither_rolled_back_nor_deleted() -> anyhow::Result<
         guest.check_running()?;
         let history = guest.stop()?;
         verify(plugin.activate_volume(DISK, CLIENT)?, &history)?;
+        plugin.free_image(DISK)
+    })
+}
+
+#[test]
+fn device_outlasts_a_refused_deletion_and_a_detach_that_activation_withdraws() -> anyhow::Result<()> {
+    with_devices("the Proxmox plugin", |cluster| {
+        let (plugin, volume) = (Plugin::new(cluster)?, Volume::of(cluster, DISK));
+        plugin.alloc_image(DISK, "100", None, "yes")?;
+        let device = plugin.activate_volume(DISK, CLIENT)?;
+        let epoch = volume.attachment(CLIENT)?.epoch;
+        let check_attached = |after: &str| {
+            let now = volume.attachment(CLIENT)?;
+            ensure!(
+                (now.state, now.epoch) == (AttachmentState::Attached, epoch),
+                "after {after}: {now:?}"
+            );
+            Ok(())
+        };
+
+        // The paused satellite cannot report that the device is open, so the deletion requests a detach.
+        let refuse_deletion = |meanwhile: &dyn Fn(File) -> anyhow::Result<Option<File>>| {
+            let satellite = cluster.pid(CLIENT).context("the client node is not running")?;
+            process::pause(satellite, &cluster.dir())?;
+            let disk = File::open(&device)?;
+            let request = format!("DELETE {RD}/{DISK}/resources/{CLIENT}");
+            thread::scope(|scope| {
+                let deletion = scope.spawn(|| plugin.0.fails(IN_USE, &request, ""));
+                let requested = wait::until(wait::LONG, "the detach is requested", || {
+                    let now = volume.attachment(CLIENT)?;
+                    Ok(now.state == AttachmentState::Detaching || now.reason.contains("declared lost"))
+                });
+                process::resume(satellite, &cluster.dir()).and(requested)?;
+                let disk = meanwhile(disk)?;
+                deletion.join().ok().context("the thread panicked")??;
+                anyhow::Ok(disk)
+            })
+        };
+        refuse_deletion(&|_disk| {
+            wait::until(wait::LONG, "the open device blocks the detach", || {
+                let now = volume.attachment(CLIENT)?;
+                Ok(now.reason.contains("in use") || now.state == AttachmentState::Attached)
+            })?;
+            plugin.activate_volume(DISK, CLIENT).map(|_| None)
+        })?;
+        check_attached("an activation during the deletion")?;
+        plugin.0.wait_in_use(DISK, &[])?;
+        let disk = refuse_deletion(&|disk| Ok(Some(disk)))?;
+        check_attached("the refusal")?;
+
+        storctl(cluster, &format!("volume detach {DISK} --no-wait"))?;
+        plugin.activate_volume(DISK, CLIENT)?;
+        check_attached("the activation")?;
+        drop(disk);
+        Guest::start(device, History::new(0, SLOTS))?.stop()?;
+        check_attached("the close")?;
         plugin.free_image(DISK)
     })
 }

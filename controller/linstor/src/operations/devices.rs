@@ -18,13 +18,11 @@ use stor_api::objects::{
 use super::WORK_TIMEOUT;
 use super::placement::wait_until_created;
 use super::release::{
-    CLOSE_TIMEOUT, DETACH_TIMEOUT, Fence, RECONNECT_TIMEOUT, allows_two_primaries, attachment_on, in_use,
-    release,
+    Fence, RECONNECT_TIMEOUT, allows_two_primaries, attach, attachment_on, in_use, release,
 };
 use crate::client::{Client, Poll};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::node::Node;
-use crate::model::resource::is_in_use;
 use crate::properties::{FILESYSTEM, Properties, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Result};
 
@@ -82,7 +80,13 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
                 error
             }
         })?;
-    let is_new = attach(client, definition, key, formats).await?;
+    let spec = AttachmentSpec {
+        node: key.to_owned(),
+        shared: true,
+        formats,
+        ..AttachmentSpec::default()
+    };
+    let is_new = attach(client, definition, spec).await?;
     let terms = Terms {
         may_share: is_multiple || !is_new,
         formats,
@@ -152,47 +156,6 @@ async fn configure(
     Ok(!filesystem.is_empty())
 }
 
-/// Attaches the volume unless the node has it. Returns whether it did.
-async fn attach(client: &Client, definition: &Definition, node: &str, formats: bool) -> Result<bool> {
-    let mut poll = Poll::new(DETACH_TIMEOUT);
-    loop {
-        let volume = definition.reload_volume(client).await?;
-        let formats = formats && volume.blank;
-        let obstacle = match attachment_on(&volume, node) {
-            Some(own) if own.state != AttachmentState::Detaching || is_in_use(&volume, own) => {
-                return Ok(false);
-            }
-            Some(own) => own.reason.clone(),
-            None if formats && !volume.attachments.is_empty() => {
-                "another node is creating the file system".to_owned()
-            }
-            None => {
-                let spec = AttachmentSpec {
-                    node: node.to_owned(),
-                    shared: true,
-                    formats,
-                    ..AttachmentSpec::default()
-                };
-                match client.api.send(calls::attach(&definition.key, &spec)).await {
-                    // The primary role is moving between two other nodes.
-                    Err(problem)
-                        if matches!(problem.code(), "attached" | "detaching" | "busy")
-                            && poll.elapsed() < CLOSE_TIMEOUT =>
-                    {
-                        problem.title
-                    }
-                    result => return Ok(result.map(|_| true)?),
-                }
-            }
-        };
-        poll.wait_for(
-            &format!("the previous attachment of {}", definition.name()),
-            &obstacle,
-        )
-        .await?;
-    }
-}
-
 /// Waits until the device and its link exist. Returns a warning if the node makes no link.
 async fn wait_for_device(
     client: &Client,
@@ -243,6 +206,7 @@ async fn wait_for_device(
             .chain(&volume.idle_on)
             .any(|one| one == node)
             && !own.device.is_empty()
+            && own.state != AttachmentState::Detaching
         {
             return Ok(None);
         }

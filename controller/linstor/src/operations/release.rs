@@ -2,12 +2,13 @@
 //!
 //! Nothing here forces a detach. A satellite refuses to remove an open device, so an outdated report can delay a
 //! request, but cannot take a device from its user. The leader completes the detach of an offline node by fencing
-//! it, so [`Fence`] decides whether to request one.
+//! it, so [`Fence`] decides whether to request one. A refused request withdraws its detaches, because they would
+//! otherwise take effect when the device is closed.
 
 use std::time::Duration;
 
 use stor_api::calls;
-use stor_api::objects::{Attachment, AttachmentState, ReplicaState, VolumeDetails};
+use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, VolumeDetails};
 
 use crate::client::{Client, Poll};
 use crate::input::is_true;
@@ -17,11 +18,11 @@ use crate::properties::{Properties, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Result};
 
 /// Time for the report that a device was closed. Clients close it and send their next request at once.
-pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a node to reconnect after a restart of its satellite or a change of leader.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a detach. An offline node is fenced after 30 s.
-pub(super) const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
+const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// When a node that is offline loses its device. Its engine and its guests may run without the satellite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,24 +166,106 @@ pub(super) async fn release(
 }
 
 async fn detach(client: &Client, definition: &Definition, nodes: &[String]) -> Result<()> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let before = definition.reload_volume(client).await?;
     // Secondaries first, so that none is promoted only to be detached.
     for node in nodes.iter().rev() {
         client.delete(calls::detach(&definition.key, node, false)).await?;
     }
     let mut poll = Poll::new(DETACH_TIMEOUT);
-    while !nodes.is_empty() {
+    loop {
         let volume = definition.reload_volume(client).await?;
         let Some(left) = nodes.iter().find_map(|node| attachment_on(&volume, node)) else {
-            break;
+            return Ok(());
         };
-        if is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT {
-            return Err(in_use(definition, &left.node)
-                .because("The device was opened just now. It is removed when it is closed."));
+        let is_withdrawn = !matches!(left.state, AttachmentState::Detaching | AttachmentState::Unknown);
+        if is_withdrawn || (is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT) {
+            let refusal =
+                in_use(definition, &left.node).because("The device was opened or requested just now.");
+            return Err(match restore(client, definition, &before, nodes).await {
+                Ok(()) => refusal,
+                Err(_) => refusal.remedy("a node may still lose the device; use make-available to keep it"),
+            });
         }
         poll.wait_for(&format!("the detach from node {}", left.node), &left.reason)
             .await?;
     }
-    Ok(())
+}
+
+/// Gives each of the nodes the attachment that it had `before`. Returns the first error, after trying all.
+async fn restore(
+    client: &Client,
+    definition: &Definition,
+    before: &VolumeDetails,
+    nodes: &[String],
+) -> Result<()> {
+    let mut result = Ok(());
+    for one in &before.attachments {
+        if !nodes.contains(&one.node) || one.state == AttachmentState::Detaching {
+            continue;
+        }
+        let spec = AttachmentSpec {
+            node: one.node.clone(),
+            transport: Some(one.transport.clone()),
+            read_only: one.read_only,
+            shared: one.shared,
+            // Leaves a blank volume blank.
+            formats: true,
+            ..AttachmentSpec::default()
+        };
+        result = result.and(attach(client, definition, spec).await.map(drop));
+    }
+    result
+}
+
+/// Attaches the volume unless the node has it. A pending detach is withdrawn if the device is in use or the node
+/// is offline, and otherwise finishes first. Returns whether the attachment is new.
+pub(super) async fn attach(
+    client: &Client,
+    definition: &Definition,
+    mut spec: AttachmentSpec,
+) -> Result<bool> {
+    let mut poll = Poll::new(DETACH_TIMEOUT);
+    loop {
+        let volume = definition.reload_volume(client).await?;
+        spec.formats &= volume.blank;
+        let own = attachment_on(&volume, &spec.node);
+        let obstacle = match own {
+            Some(own) if own.state == AttachmentState::Detaching && !is_in_use(&volume, own) => {
+                own.reason.clone()
+            }
+            Some(own) if !matches!(own.state, AttachmentState::Detaching | AttachmentState::Unknown) => {
+                return Ok(false);
+            }
+            None if spec.formats && !volume.attachments.is_empty() => {
+                "another node is creating the file system".to_owned()
+            }
+            _ => match client.api.send(calls::attach(&definition.key, &spec)).await {
+                // The node has yet to confirm the withdrawal.
+                Ok(now) if own.is_some() && now.state == AttachmentState::Detaching => now.reason,
+                Ok(now) => return Ok(own.is_none() || now.state == AttachmentState::Attaching),
+                // The node has yet to report that the device blocks the detach.
+                Err(problem) if own.is_some() && matches!(problem.code(), "detaching" | "state" | "busy") => {
+                    problem.title
+                }
+                // The primary role is moving between two other nodes.
+                Err(problem)
+                    if matches!(problem.code(), "attached" | "detaching" | "busy")
+                        && poll.elapsed() < CLOSE_TIMEOUT =>
+                {
+                    problem.title
+                }
+                Err(problem) => return Err(problem.into()),
+            },
+        };
+        poll.wait_for(
+            &format!("the previous attachment of {}", definition.name()),
+            &obstacle,
+        )
+        .await?;
+    }
 }
 
 /// Removes idle devices until one node has the device, unless several may. Returns notes for the client.
