@@ -16,14 +16,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{IoSlice, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_device::loopdev;
-use stor_test_support::clients::{run, run_ok};
+use stor_test_support::clients::{self, run, run_ok};
 use stor_transport::fuse::{self, Action, Connection, Data, Errno, READ_BUFFER, Session};
 use tempfile::TempDir;
 
@@ -290,12 +290,12 @@ fn ext4_works_on_a_loop_device() {
     run_ok("mount", &["-o", "discard", &device, tree]).unwrap();
     let content: Vec<u8> = (0..8_000_000u32).flat_map(u32::to_le_bytes).collect();
     let written = fs::write(format!("{tree}/file"), &content);
-    run_ok("umount", &[tree]).unwrap();
+    clients::unmount(Path::new(&device), Path::new(tree)).unwrap();
     written.unwrap();
     run_ok("e2fsck", &["-fn", &device]).unwrap();
     run_ok("mount", &["-o", "discard", &device, tree]).unwrap();
     let read_back = fs::read(format!("{tree}/file"));
-    run_ok("umount", &[tree]).unwrap();
+    clients::unmount(Path::new(&device), Path::new(tree)).unwrap();
     assert!(read_back.unwrap() == content);
     assert!(
         mounted.volume.flushes.load(Ordering::Relaxed) > 0,
