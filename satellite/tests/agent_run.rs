@@ -7,10 +7,12 @@
     clippy::panic
 )]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
@@ -25,6 +27,9 @@ const NODE: &str = "s1";
 
 /// The heartbeat interval in milliseconds. It is short so that tests see each status change quickly.
 const HEARTBEAT_MS: u32 = 100;
+
+/// The satellite's deadline for a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 struct Satellite {
     child: Child,
@@ -233,28 +238,37 @@ async fn replica_is_created_served_and_deleted() {
     .await;
 }
 
-/// Sends `count` probes at once. Returns the number of replicas and of snapshot replicas in all responses.
-async fn probe(connection: &mut FakeSession, volume: Uuid, count: u64) -> (usize, usize) {
-    for id in 0..count {
-        let volume_id = volume.to_string();
-        connection
-            .send(FromController::ProbeRequest(proto::ProbeRequest {
-                id,
-                volume_id,
-            }))
-            .await;
-    }
-    let (mut open, mut found) = ((0..count).collect::<std::collections::BTreeSet<_>>(), (0, 0));
-    while !open.is_empty() {
-        if let proto::from_satellite::Kind::ProbeResponse(response) = connection.receive().await {
-            assert!(open.remove(&response.id));
-            found = (
-                found.0 + response.replicas.len(),
-                found.1 + response.snapshots.len(),
-            );
+/// Sends `count` probes at once. Each must list the `expected` number of replicas and of snapshot replicas.
+///
+/// At its deadline a probe responds with what it has confirmed so far. Such a response may list less, which says
+/// nothing about the files, so that probe is sent again.
+async fn probe(connection: &mut FakeSession, volume: Uuid, count: u64, expected: (usize, usize)) {
+    let mut undecided: BTreeSet<u64> = (0..count).collect();
+    let probing = async {
+        while !undecided.is_empty() {
+            let (mut open, deadline) = (std::mem::take(&mut undecided), Instant::now() + PROBE_TIMEOUT);
+            for &id in &open {
+                let volume_id = volume.to_string();
+                let request = proto::ProbeRequest { id, volume_id };
+                connection.send(FromController::ProbeRequest(request)).await;
+            }
+            while !open.is_empty() {
+                if let proto::from_satellite::Kind::ProbeResponse(response) = connection.receive().await {
+                    assert!(open.remove(&response.id));
+                    let found = (response.replicas.len(), response.snapshots.len());
+                    let is_partial = found != expected && found.0 <= expected.0 && found.1 <= expected.1;
+                    if is_partial && Instant::now() >= deadline {
+                        undecided.insert(response.id);
+                    } else {
+                        assert_eq!(found, expected);
+                    }
+                }
+            }
         }
-    }
-    found
+    };
+    tokio::time::timeout(fake_controller::TEST_TIMEOUT, probing)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -280,18 +294,18 @@ async fn probe_lists_only_what_is_usable_now() {
     };
     connection.send(FromController::Desired(desired)).await;
     wait_for_replica(&mut connection, proto::ReplicaState::Ready).await;
-    assert_eq!(probe(&mut connection, Uuid::nil(), 1).await, (0, 0));
-    assert_eq!(probe(&mut connection, world.volume, 300).await, (300, 0));
+    probe(&mut connection, Uuid::nil(), 1, (0, 0)).await;
+    probe(&mut connection, world.volume, 300, (1, 0)).await;
     fs::write(&snapshot_file, [1; 8192]).unwrap();
-    assert_eq!(probe(&mut connection, world.volume, 1).await, (1, 1));
+    probe(&mut connection, world.volume, 1, (1, 1)).await;
     fs::write(&snapshot_file, [1; 4096]).unwrap();
-    assert_eq!(probe(&mut connection, world.volume, 1).await, (1, 0));
+    probe(&mut connection, world.volume, 1, (1, 0)).await;
     fs::write(&data, [1; 4096]).unwrap();
-    assert_eq!(probe(&mut connection, world.volume, 1).await, (0, 0));
+    probe(&mut connection, world.volume, 1, (0, 0)).await;
     // Opening a FIFO blocks like a hung disk.
     fs::remove_file(&snapshot_file).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, &snapshot_file, rustix::fs::Mode::RWXU).unwrap();
-    assert_eq!(probe(&mut connection, world.volume, 300).await, (0, 0));
+    probe(&mut connection, world.volume, 300, (0, 0)).await;
 }
 
 #[tokio::test]
@@ -422,7 +436,7 @@ async fn replicas_are_served_without_any_controller() {
     let data = world.files()[0].clone();
     let served = tokio::time::timeout(fake_controller::TEST_TIMEOUT, async {
         while !has_open(satellite.child.id(), &data) {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
     served
