@@ -73,15 +73,6 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Timing for tests and single-machine clusters. Failover takes about one second.
-    pub fn fast() -> Self {
-        Self {
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(500),
-            election_max: Duration::from_secs(1),
-        }
-    }
-
     /// Multiplies all intervals by `times`, for slow machines.
     #[must_use]
     pub fn slowed(self, times: u32) -> Self {

@@ -10,8 +10,11 @@ use stor_api::objects::{OrphanRemoval, TenantSpec, TokenRole, TokenSpec};
 use stor_catalogue::Action;
 use stor_catalogue::api_token::{NewApiToken, Role};
 use stor_pki::AccessToken;
+use stor_raft::Timing;
 
-use crate::controllers::{Controller, TEST_TIMEOUT, cluster, http_client, node, pool, trust, until};
+use crate::controllers::{
+    Controller, TEST_TIMEOUT, cluster, cluster_with, http_client, node, pool, trust, until,
+};
 
 pub(crate) async fn token(client: &Client, name: &str, role: TokenRole) -> String {
     let spec = TokenSpec {
@@ -265,7 +268,7 @@ async fn changes_are_recorded_in_the_audit_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_requests_are_not_audited_as_done() {
-    let (_root, mut controllers) = cluster(3).await;
+    let (_root, mut controllers) = cluster_with(3, Timing::default()).await;
     let client = controllers[0].client();
     let storage = stor_api::objects::NodeKind::Storage;
     client.create_node(&node("s1", storage)).await.unwrap();

@@ -36,10 +36,10 @@ fn setup_options(old: &Controller, name: &str) -> SetupOptions {
 async fn restored(dir: &Path, setup: SetupOptions, file: &Path) -> Running {
     // The CA key is not part of the backup and must be kept separately.
     let ca_file = file.with_file_name("c1").join("authority.pem");
-    let (settings, _) = restore(dir, setup, file, Some(&ca_file), false, Timing::fast())
+    let (settings, _) = restore(dir, setup, file, Some(&ca_file), false, Timing::default())
         .await
         .unwrap();
-    server::start(dir, &settings, Timing::fast()).await.unwrap()
+    server::start(dir, &settings, Timing::default()).await.unwrap()
 }
 
 async fn state(client: &Client, name: &str) -> (VolumeState, String) {
@@ -104,7 +104,7 @@ async fn restore_rejects_live_cluster_used_directory_and_corrupt_backup() {
     let dir = root.path().join("new");
     let mut elsewhere = setup_options(&controllers[0], "n1");
     elsewhere.peer_listen = ([127, 0, 0, 1], 1).into();
-    let alive = restore(&dir, elsewhere.clone(), &file, None, false, Timing::fast())
+    let alive = restore(&dir, elsewhere.clone(), &file, None, false, Timing::default())
         .await
         .unwrap_err();
     assert!(
@@ -124,17 +124,17 @@ async fn restore_rejects_live_cluster_used_directory_and_corrupt_backup() {
     }
     let other = root.path().join("other");
     back_up(&controllers[0].client(), &other).await;
-    let error = restore(&dir, elsewhere.clone(), &other, None, true, Timing::fast())
+    let error = restore(&dir, elsewhere.clone(), &other, None, true, Timing::default())
         .await
         .unwrap_err();
     assert!(
         matches!(error, FailedRestore::Settings(SettingsError::Restoring { .. })),
         "{error}"
     );
-    restore(&dir, elsewhere.clone(), &file, None, true, Timing::fast())
+    restore(&dir, elsewhere.clone(), &file, None, true, Timing::default())
         .await
         .unwrap();
-    let again = restore(&dir, elsewhere.clone(), &file, None, true, Timing::fast())
+    let again = restore(&dir, elsewhere.clone(), &file, None, true, Timing::default())
         .await
         .unwrap_err();
     assert!(
@@ -150,7 +150,7 @@ async fn restore_rejects_live_cluster_used_directory_and_corrupt_backup() {
         &file,
         None,
         true,
-        Timing::fast(),
+        Timing::default(),
     )
     .await;
     assert!(
@@ -163,7 +163,7 @@ async fn restore_rejects_live_cluster_used_directory_and_corrupt_backup() {
     bytes[middle] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let fresh = root.path().join("fresh");
-    let corrupt = restore(&fresh, elsewhere, &file, None, true, Timing::fast())
+    let corrupt = restore(&fresh, elsewhere, &file, None, true, Timing::default())
         .await
         .unwrap_err();
     assert!(matches!(corrupt, FailedRestore::Backup(_)), "{corrupt}");
@@ -290,14 +290,14 @@ async fn restore_rejects_a_ca_that_was_rotated_out() {
         let dir = file(&format!("from-{backup}"));
         let restoring = async |key: &str| {
             let (key, backup) = (file(key), file(backup));
-            restore(&dir, setup.clone(), &backup, Some(&key), false, Timing::fast()).await
+            restore(&dir, setup.clone(), &backup, Some(&key), false, Timing::default()).await
         };
         if backup != "before" {
             let error = restoring("old.pem").await.unwrap_err();
             assert!(matches!(error, FailedRestore::RetiredCa), "{backup}: {error}");
         }
         let (settings, _) = restoring("new.pem").await.unwrap();
-        let running = server::start(&dir, &settings, Timing::fast()).await.unwrap();
+        let running = server::start(&dir, &settings, Timing::default()).await.unwrap();
         let now = crate::controllers::client(&[local(&dir)])
             .authority()
             .await

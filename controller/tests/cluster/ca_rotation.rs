@@ -37,7 +37,7 @@ async fn wait_for_ca_key(controllers: &[Controller]) {
 /// Restarts the controller in `dir`, as after a shutdown or crash.
 async fn start(dir: &Path) -> Running {
     let settings = Settings::load(dir).unwrap();
-    server::start(dir, &settings, Timing::fast()).await.unwrap()
+    server::start(dir, &settings, Timing::default()).await.unwrap()
 }
 
 async fn renewed(peers: &[SocketAddr], name: &str, current: &Trust) -> Trust {

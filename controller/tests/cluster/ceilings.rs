@@ -3,7 +3,6 @@
 use serde_json::{from_value, json};
 use stor_api::calls;
 use stor_api::objects::Limits;
-use stor_proto::satellite::{SnapshotReady, change_view};
 
 use crate::access::bearer;
 use crate::controllers::{cluster, storage, until};
@@ -53,7 +52,7 @@ async fn lowest_limit_reaches_the_engine_and_binds_copies() {
     enforced(50, 9000).await;
     change(json!({ "limits": limits(0, 0) })).await.unwrap();
     enforced(500, 9000).await;
-    let volume = change(json!({ "class": "slow" })).await.unwrap();
+    change(json!({ "class": "slow" })).await.unwrap();
     enforced(200, 9000).await;
     admin
         .send(calls::set_class_ceiling("slow", &limits(100, 0)))
@@ -61,15 +60,6 @@ async fn lowest_limit_reaches_the_engine_and_binds_copies() {
         .unwrap();
     enforced(100, 9000).await;
 
-    let ready = SnapshotReady {
-        expect_epoch: volume.epoch,
-        expect_config: volume.config,
-        snapshot_id: tenant.snapshot(VOLUME, "name-a").await.unwrap().id,
-        replicas: vec![0, 1],
-        copying: Vec::new(),
-    };
-    node.change(&volume.id, change_view::Change::SnapshotReady(ready))
-        .await;
     let fast = from_value(json!({ "name": "copy", "class": "fast" })).unwrap();
     for error in [
         change(json!({ "class": "fast" })).await.unwrap_err(),

@@ -1,8 +1,7 @@
 //! Test fixture that starts controllers in temporary directories.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use stor_api::client::{Client, LOCAL_SOCKET, Options};
@@ -14,6 +13,7 @@ use stor_raft::Timing;
 use tempfile::TempDir;
 
 use crate::satellite::Satellite;
+use crate::shared_machine::{STABLE_LEADER, reserve_address};
 
 /// Timeout for any wait in a test, generous enough for a busy machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(1);
@@ -74,31 +74,22 @@ pub(crate) fn client(urls: &[String]) -> Client {
     .unwrap()
 }
 
-/// Returns an address with a free port below the ephemeral range. Each test process starts at a different
-/// port.
-fn free_address() -> SocketAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let counter = NEXT.fetch_add(1, Ordering::Relaxed) + std::process::id() * 32;
-        let port = u16::try_from(10_000 + counter % 20_000).unwrap();
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            return listener.local_addr().unwrap();
-        }
-    }
-}
-
 pub(crate) fn setup_options(name: &str) -> SetupOptions {
     SetupOptions {
         name: name.into(),
-        peer_listen: free_address(),
-        api_listen: free_address(),
+        peer_listen: reserve_address(),
+        api_listen: reserve_address(),
         peer_address: None,
         api_address: None,
     }
 }
 
-/// Starts a cluster of `count` controllers.
+/// Starts a cluster of `count` controllers. The first one leads until it transfers its leadership.
 pub(crate) async fn cluster(count: usize) -> (TempDir, Vec<Controller>) {
+    cluster_with(count, STABLE_LEADER).await
+}
+
+pub(crate) async fn cluster_with(count: usize, timing: Timing) -> (TempDir, Vec<Controller>) {
     let root = tempfile::tempdir().unwrap();
     let mut controllers: Vec<Controller> = Vec::new();
     for n in 1..=count {
@@ -108,13 +99,13 @@ pub(crate) async fn cluster(count: usize) -> (TempDir, Vec<Controller>) {
         let peer = settings.peer_listen;
         let running = match controllers.first() {
             None => {
-                let settings = server::init(&dir, settings, Timing::fast()).await.unwrap();
-                server::start(&dir, &settings, Timing::fast()).await.unwrap()
+                let settings = server::init(&dir, settings, timing).await.unwrap();
+                server::start(&dir, &settings, timing).await.unwrap()
             }
             Some(first) => {
                 let seed = format!("https://{}", first.peer);
                 let token = token(&first.client(), MemberRole::Controller, &name).await;
-                server::join(&dir, settings, &[seed], &token, Timing::fast())
+                server::join(&dir, settings, &[seed], &token, timing)
                     .await
                     .unwrap()
             }

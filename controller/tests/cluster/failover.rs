@@ -11,7 +11,7 @@ use stor_controller::server;
 use stor_controller::settings::Settings;
 use stor_raft::Timing;
 
-use crate::controllers::{Controller, client, cluster, storage, until};
+use crate::controllers::{Controller, client, cluster, cluster_with, storage, until};
 use crate::volumes::spec;
 
 async fn leader(controllers: &[Controller]) -> usize {
@@ -55,7 +55,7 @@ async fn every_controller_serves_requests_and_reads_earlier_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn acknowledged_creates_survive_a_leader_failure() {
-    let (_root, mut controllers) = cluster(3).await;
+    let (_root, mut controllers) = cluster_with(3, Timing::default()).await;
     let _satellites = storage(&controllers, 3).await;
     let urls: Vec<String> = controllers.iter().map(Controller::local).collect();
     let stop = Arc::new(AtomicBool::new(false));
@@ -168,22 +168,26 @@ async fn restarted_controller_keeps_its_state() {
     let dir = controller.dir.clone();
     // A second start with the same directory fails and does not disturb the first.
     let settings = Settings::load(&dir).unwrap();
-    let twice = server::start(&dir, &settings, Timing::fast()).await.unwrap_err();
+    let twice = server::start(&dir, &settings, Timing::default())
+        .await
+        .unwrap_err();
     assert!(twice.to_string().contains("--api-listen"), "{twice}");
     let mut elsewhere = settings.clone();
     elsewhere.api_listen = ([127, 0, 0, 1], 0).into();
-    let locked = server::start(&dir, &elsewhere, Timing::fast()).await.unwrap_err();
+    let locked = server::start(&dir, &elsewhere, Timing::default())
+        .await
+        .unwrap_err();
     assert!(!locked.to_string().is_empty());
     assert_eq!(client.volume("db1").await.unwrap().id, created.id);
     controller.running.stop().await;
-    let again = server::start(&dir, &settings, Timing::fast()).await.unwrap();
+    let again = server::start(&dir, &settings, Timing::default()).await.unwrap();
     assert_eq!(client.volume("db1").await.unwrap().id, created.id);
     again.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_without_a_quorum_fail_with_a_reason() {
-    let (_root, mut controllers) = cluster(3).await;
+    let (_root, mut controllers) = cluster_with(3, Timing::default()).await;
     let last = controllers.remove(1);
     for controller in controllers {
         controller.running.stop_now().await;

@@ -36,6 +36,8 @@ mod satellite;
 mod schedules;
 mod scrubs;
 mod sessions;
+#[path = "../../raft/tests/cluster/shared_machine.rs"]
+mod shared_machine;
 mod source_networks;
 mod targets;
 mod tenant_isolation;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{SnapshotSpec, SnapshotsSpec, VolumeState};
 use stor_pki::{Identity, PrivateKey};
+use stor_proto::satellite::{SnapshotReady, change_view, reply};
 
 use crate::access::bearer;
 use crate::controllers::{Controller, TEST_TIMEOUT, http_client, until};
@@ -35,15 +36,25 @@ pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) ->
     let annotate = http_client().build().unwrap().post(url).bearer_auth(&token);
     let annotated = annotate.json(&json!({ "value": { "of": tenant } })).send().await;
     assert_eq!(annotated.unwrap().status(), 201);
-    let snapshot = SnapshotSpec {
-        volume,
-        name: format!("name-{tenant}"),
-    };
-    let snapshots = vec![snapshot];
+    let (volume, name) = (client.volume(&volume).await.unwrap(), format!("name-{tenant}"));
+    let snapshots = vec![SnapshotSpec {
+        volume: volume.name.clone(),
+        name: name.clone(),
+    }];
     client
         .create_snapshots(&SnapshotsSpec { snapshots })
         .await
         .unwrap();
+    // The leader would fail an unfinished snapshot after a minute, in the middle of a slow test.
+    let ready = change_view::Change::SnapshotReady(SnapshotReady {
+        expect_epoch: volume.epoch,
+        expect_config: volume.config,
+        snapshot_id: client.snapshot(&volume.name, &name).await.unwrap().id,
+        replicas: vec![0, 1],
+        copying: Vec::new(),
+    });
+    let reply = satellite.change(&volume.id, ready).await;
+    assert!(matches!(reply.kind, Some(reply::Kind::Volume(_))), "{reply:?}");
     (token, satellite)
 }
 

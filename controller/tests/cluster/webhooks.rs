@@ -127,7 +127,7 @@ async fn restart(Controller { running, dir, peer }: Controller) -> Controller {
     running.stop().await;
     let mut settings = Settings::load(&dir).unwrap();
     settings.policy.timeouts.webhook_delay = Duration::from_millis(200);
-    let running = server::start(&dir, &settings, Timing::fast()).await.unwrap();
+    let running = server::start(&dir, &settings, Timing::default()).await.unwrap();
     Controller { running, dir, peer }
 }
 

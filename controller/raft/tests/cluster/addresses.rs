@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use stor_raft::{Node, Options};
 
-use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, free_address, set, value};
+use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, set, value};
+use crate::shared_machine::reserve_address;
 
 fn moved(mut options: Options) -> Options {
-    options.peer_listen = free_address();
+    options.peer_listen = reserve_address();
     options.peer.peer_address = options.peer_listen.to_string();
     options.peer.api_address.push_str("-moved");
     options

@@ -20,7 +20,7 @@ fn request(body: &str) -> HttpRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn command_is_applied_on_all_members_and_returns_its_reply() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     let leader = &cluster.members[&cluster.leader().await].node;
     let create = Command::Create {
         key: "a".to_owned(),
@@ -39,7 +39,7 @@ async fn command_is_applied_on_all_members_and_returns_its_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_rejects_proposals_and_names_the_leader() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     let leader = cluster.leader().await;
     let follower = cluster
         .members
@@ -62,7 +62,7 @@ async fn follower_rejects_proposals_and_names_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_forwards_requests_to_the_leader() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     let leader = cluster.leader().await;
     for (id, member) in &cluster.members {
         let response = member.node.forward(request(&format!("from-{id}=x"))).await;

@@ -202,7 +202,7 @@ async fn malformed_rpcs_are_rejected_without_effect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_rejects_a_forwarded_request() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = Cluster::stable(2).await;
     let follower = 3 - cluster.leader().await;
     let request = proto::HttpRequest {
         body: b"a=1".to_vec(),

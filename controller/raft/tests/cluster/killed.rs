@@ -6,14 +6,15 @@ use std::process::{Command, Stdio};
 
 use futures_util::{StreamExt, stream};
 use stor_pki::Identity;
-use stor_raft::{Node, Options, PeerInfo, Timing};
+use stor_raft::{Node, Options, PeerInfo};
 
-use crate::pairs::{Pairs, WAIT_TIMEOUT, free_address, set, trust, value};
+use crate::pairs::{Pairs, WAIT_TIMEOUT, set, trust, value};
+use crate::shared_machine::reserve_address;
 
 const DIR: &str = "STOR_RAFT_TEST_DIR";
 
 fn options(dir: PathBuf) -> Options {
-    let listen = free_address();
+    let listen = reserve_address();
     let peer = PeerInfo {
         id: 1,
         name: "c1".to_owned(),
@@ -21,7 +22,6 @@ fn options(dir: PathBuf) -> Options {
         ..PeerInfo::default()
     };
     let mut options = Options::new(dir, listen, peer, trust(&Identity::controller("c1")));
-    options.timing = Timing::fast();
     // Take snapshots frequently, so that some kills interrupt a snapshot or a purge.
     options.snapshot_every = 50;
     options.keep_entries = 10;

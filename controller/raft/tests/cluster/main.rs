@@ -18,5 +18,6 @@ mod repair;
 mod restart;
 mod restored;
 mod schema;
+mod shared_machine;
 mod snapshots;
 mod startup_errors;

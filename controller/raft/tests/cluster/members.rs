@@ -4,11 +4,12 @@ use stor_pki::Identity;
 use stor_raft::join;
 use stor_raft::{JoinError, MembershipError, Node};
 
-use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, free_address, set, trust};
+use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, set, trust};
+use crate::shared_machine::reserve_address;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_with_their_roles() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     cluster.write(set("a", "1")).await;
     let leader = cluster.leader().await;
     let members = cluster.members[&leader].node.members();
@@ -28,7 +29,7 @@ async fn members_are_listed_with_their_roles() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     let first = cluster.leader().await;
     let second = *cluster.members.keys().find(|id| **id != first).unwrap();
     cluster.members[&first]
@@ -56,7 +57,7 @@ async fn leadership_is_transferred() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn id_of_removed_member_cannot_be_reused() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::stable(3).await;
     let leader = cluster.leader().await;
     let removed = *cluster.members.keys().find(|id| **id != leader).unwrap();
     cluster.members[&leader]
@@ -112,7 +113,7 @@ async fn new_leader_is_elected_after_leader_removes_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_is_idempotent_and_identity_conflicts_are_rejected() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = Cluster::stable(2).await;
     cluster.join(2).await.unwrap();
     let leader = cluster.leader().await;
     let node = &cluster.members[&leader].node;
@@ -222,13 +223,13 @@ async fn removal_that_loses_the_majority_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_joins_succeed_via_follower_despite_unreachable_seed() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = Cluster::stable(2).await;
     let leader = cluster.leader().await;
     let follower = cluster.members[&(3 - leader)].options.peer.peer_address.clone();
     for id in [3, 4, 5] {
         cluster.start(cluster.options(id)).await;
     }
-    let seeds = [free_address().to_string(), follower];
+    let seeds = [reserve_address().to_string(), follower];
     let joining = [3, 4, 5].map(|id| {
         let options = &cluster.members[&id].options;
         join(&seeds, &options.peer, &options.trust)

@@ -1,7 +1,6 @@
 //! The key-value application and the cluster fixture of these tests.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -15,6 +14,8 @@ use stor_raft::{
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
+
+use crate::shared_machine::{STABLE_LEADER, reserve_address};
 
 /// Timeout for waits in tests. It is long enough for any disk; each wait ends as soon as its condition holds.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -170,21 +171,32 @@ impl Member {
 pub(crate) struct Cluster {
     pub(crate) members: BTreeMap<u64, Member>,
     dir: TempDir,
+    timing: Timing,
     snapshots: Option<(u64, u64)>,
 }
 
 impl Cluster {
     /// Starts a cluster of `count` voters with the ids 1 to `count`.
     pub(crate) async fn of(count: u64) -> Self {
-        Self::with_snapshots(count, None).await
+        Self::with(count, Timing::default(), None).await
     }
 
-    /// Like [`Cluster::of`]. `snapshots` is the pair `(snapshot_every, keep_entries)`.
+    /// Like [`Cluster::of`], for a test that needs no election.
+    pub(crate) async fn stable(count: u64) -> Self {
+        Self::with(count, STABLE_LEADER, None).await
+    }
+
+    /// Like [`Cluster::stable`]. `snapshots` is the pair `(snapshot_every, keep_entries)`.
     pub(crate) async fn with_snapshots(count: u64, snapshots: Option<(u64, u64)>) -> Self {
+        Self::with(count, STABLE_LEADER, snapshots).await
+    }
+
+    pub(crate) async fn with(count: u64, timing: Timing, snapshots: Option<(u64, u64)>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self {
             members: BTreeMap::new(),
             dir,
+            timing,
             snapshots,
         };
         cluster.start(cluster.options(1)).await;
@@ -197,7 +209,7 @@ impl Cluster {
     }
 
     pub(crate) fn options(&self, id: u64) -> Options {
-        let listen = free_address();
+        let listen = reserve_address();
         let peer = PeerInfo {
             id,
             name: format!("c{id}"),
@@ -206,7 +218,7 @@ impl Cluster {
         };
         let trust = trust(&Identity::controller(&peer.name));
         let mut options = Options::new(self.path(id), listen, peer, trust);
-        options.timing = Timing::fast();
+        options.timing = self.timing;
         if let Some((every, keep)) = self.snapshots {
             options.snapshot_every = every;
             options.keep_entries = keep;
@@ -308,12 +320,4 @@ pub(crate) fn trust(identity: &Identity) -> Trust {
     static AUTHORITY: LazyLock<CertificateAuthority> =
         LazyLock::new(|| CertificateAuthority::generate().unwrap());
     Trust::new(Credentials::issue(&AUTHORITY, identity, &[]).unwrap()).unwrap()
-}
-
-/// Returns a loopback address that is not in use.
-pub(crate) fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
 }

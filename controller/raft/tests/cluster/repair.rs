@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use stor_raft::{Node, OpenError, Options, RepairError, Repaired};
+use stor_raft::{Node, OpenError, Options, RepairError, Repaired, Timing};
 
 use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, set, value};
 use crate::startup_errors::execute;
@@ -23,7 +23,7 @@ async fn repair(options: &Options) -> Result<Repaired, RepairError> {
 async fn damaged_leader_fails_and_is_repaired_from_a_peer() {
     // With two members, the peer has no leader.
     for (members, snapshots) in [(2, None), (3, Some((10, 2)))] {
-        let mut cluster = Cluster::with_snapshots(members, snapshots).await;
+        let mut cluster = Cluster::with(members, Timing::default(), snapshots).await;
         for number in 0..30 {
             cluster.write(set(format!("key-{number}"), "1")).await;
         }

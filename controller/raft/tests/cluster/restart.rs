@@ -90,20 +90,18 @@ fn copy_in_order(from: &std::path::Path, to: &std::path::Path) {
             });
         });
     }
-    let current = std::fs::read_dir(from.join("snapshots")).unwrap();
-    for entry in current {
-        let entry = entry.unwrap();
-        if entry
-            .path()
-            .extension()
-            .is_some_and(|extension| extension == "db")
-        {
-            // The snapshot may be replaced during the copy.
-            drop(std::fs::copy(
-                entry.path(),
-                to.join("snapshots").join(entry.file_name()),
-            ));
-        }
+    // If a snapshot is replaced before it is copied, the purged log needs its successor.
+    let copy_snapshots = || {
+        let files = std::fs::read_dir(from.join("snapshots")).unwrap();
+        files
+            .map(Result::unwrap)
+            .filter(|entry| entry.path().extension().is_some_and(|end| end == "db"))
+            .try_for_each(|entry| {
+                std::fs::copy(entry.path(), to.join("snapshots").join(entry.file_name())).map(drop)
+            })
+    };
+    while let Err(error) = copy_snapshots() {
+        assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
     }
 }
 

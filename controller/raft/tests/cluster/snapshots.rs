@@ -53,16 +53,22 @@ async fn new_member_is_initialized_from_a_snapshot() {
     let mut cluster = Cluster::with_snapshots(1, Some((100, 10))).await;
     write_many(&cluster, "a", 350).await;
     wait_purged(&cluster, 1, 100).await;
-    let kept = std::fs::read_dir(cluster.path(1).join("snapshots")).unwrap();
-    let kept = kept.filter(|entry| {
-        entry
-            .as_ref()
-            .unwrap()
-            .path()
-            .extension()
-            .is_some_and(|e| e == "db")
-    });
-    assert_eq!(kept.count(), 1, "exactly one snapshot must be kept");
+    let kept = || {
+        let files = std::fs::read_dir(cluster.path(1).join("snapshots")).unwrap();
+        let paths = files.map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| path.extension().is_some_and(|e| e == "db"))
+            .count()
+    };
+    // A later snapshot may be replacing the previous one right now.
+    let replaced = async {
+        while kept() != 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, replaced)
+        .await
+        .expect("exactly one snapshot must be kept");
 
     cluster.start(cluster.options(2)).await;
     cluster.join(2).await.unwrap();
