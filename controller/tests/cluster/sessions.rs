@@ -225,7 +225,8 @@ async fn satellite_receives_changes_to_the_controller_list() {
     assert_eq!(received().len(), 3);
     let sessions = satellite.state.lock().unwrap().sessions;
     controllers[0].client().remove_controller("c3").await.unwrap();
-    let remaining = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));
+    let mut remaining = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));
+    remaining.sort();
     until("the satellite has received the new list", async || {
         let mut received = received();
         received.sort();
