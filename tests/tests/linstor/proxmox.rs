@@ -359,7 +359,7 @@ fn device_outlasts_a_refused_deletion_and_a_detach_that_activation_withdraws() -
             let disk = File::open(&device)?;
             let request = format!("DELETE {RD}/{DISK}/resources/{CLIENT}");
             thread::scope(|scope| {
-                let deletion = scope.spawn(|| plugin.0.fails(IN_USE, &request, ""));
+                let deletion = scope.spawn(|| Api::with_headers(cluster, &[]).fails(IN_USE, &request, ""));
                 let requested = wait::until(wait::LONG, "the detach is requested", || {
                     let now = volume.attachment(CLIENT)?;
                     Ok(now.state == AttachmentState::Detaching || now.reason.contains("declared lost"))
