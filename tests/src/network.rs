@@ -385,9 +385,11 @@ mod tests {
             .arg(format!("--net={}", network.namespace(to).display()))
             .args(["python3", "-c"])
             .arg(format!(
-                "import socket; s = socket.create_server(('0.0.0.0', {port})); s.settimeout(5); \
-                 print('on', flush=True); s.accept()"
+                "import socket, sys; s = socket.create_server(('0.0.0.0', {port})); \
+                 print('on', flush=True); sys.stdin.read()"
             ))
+            // It listens for as long as this pipe is open, however late the client starts.
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
         let mut server = server.unwrap();

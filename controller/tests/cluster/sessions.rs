@@ -434,9 +434,20 @@ async fn request_bursts_are_served_and_tenant_nodes_rate_limited() {
     let satellites = storage(&controllers, 1).await;
     let send_burst = async |node: &Satellite, times| {
         let started = std::time::Instant::now();
-        let requests = (0..times).map(|_| node.request(detach(UNKNOWN_VOLUME_ID)));
-        for reply in futures_util::future::join_all(requests).await {
-            assert_eq!(expect_rejection(reply).code, "not-found");
+        let mut open = times;
+        while open > 0 {
+            let requests = (0..open).map(|_| node.request(detach(UNKNOWN_VOLUME_ID)));
+            let sent = std::mem::take(&mut open);
+            for reply in futures_util::future::join_all(requests).await {
+                let rejection = expect_rejection(reply);
+                // A proposal has a deadline, which the end of a burst can miss. A satellite then asks again.
+                if rejection.message.contains("no majority acknowledged it within") {
+                    open += 1;
+                } else {
+                    assert_eq!(rejection.code, "not-found", "{rejection:?}");
+                }
+            }
+            assert!(open < sent, "none of {sent} requests was served");
         }
         started.elapsed()
     };
