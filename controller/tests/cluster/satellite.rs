@@ -220,6 +220,9 @@ pub(crate) fn hello(name: &str) -> Hello {
     }
 }
 
+/// An unchanged status is repeated after this many ticks.
+const HEARTBEAT_TICKS: u64 = 25;
+
 async fn session(address: String, trust: &Trust, state: &Arc<Mutex<FakeState>>) -> Result<(), tonic::Status> {
     if state.lock().unwrap().offline {
         return Ok(());
@@ -240,6 +243,8 @@ async fn session(address: String, trust: &Trust, state: &Arc<Mutex<FakeState>>) 
     let mut waiting: BTreeMap<u64, oneshot::Sender<Reply>> = BTreeMap::new();
     let mut next = 1;
     let mut tick = tokio::time::interval(Duration::from_millis(20));
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut reported, mut ticks) = (Default::default(), 0);
     loop {
         while state.lock().unwrap().frozen {
             tick.tick().await;
@@ -255,12 +260,18 @@ async fn session(address: String, trust: &Trust, state: &Arc<Mutex<FakeState>>) 
                 },
             },
             _ = tick.tick() => {
-                let (status, stops) = status(state);
                 let closed = |_| tonic::Status::cancelled("session closed");
-                out.send(send(from_satellite::Kind::Status(status))).await.map_err(closed)?;
-                for request in stops {
-                    out.send(send(from_satellite::Kind::Request(request))).await.map_err(closed)?;
+                // Repeating these on every tick would keep a slow leader from ever catching up.
+                let report = status(state);
+                if report != reported || ticks % HEARTBEAT_TICKS == 0 {
+                    reported.clone_from(&report);
+                    let (status, stops) = report;
+                    out.send(send(from_satellite::Kind::Status(status))).await.map_err(closed)?;
+                    for request in stops {
+                        out.send(send(from_satellite::Kind::Request(request))).await.map_err(closed)?;
+                    }
                 }
+                ticks += 1;
                 let requests = std::mem::take(&mut state.lock().unwrap().requests);
                 for (kind, reply) in requests {
                     waiting.insert(next, reply);
