@@ -15,6 +15,7 @@ mod import;
 mod mutations;
 pub mod rebuild;
 mod snapshot_checks;
+mod snapshot_reader;
 pub mod state_dir;
 mod state_journal;
 mod unfinished_replica;

@@ -198,7 +198,11 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
     };
     context.out.created(existing, &page, |page| {
         let line = |snapshot: &SnapshotDetails| {
-            let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
+            let present = snapshot
+                .copies
+                .iter()
+                .filter(|copy| copy.state == SnapshotCopyState::Present);
+            let nodes: Vec<&str> = present.map(|copy| copy.node.as_str()).collect();
             format!(
                 "snapshot {}@{} created on {}{}\n",
                 snapshot.volume,

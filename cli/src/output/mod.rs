@@ -24,6 +24,9 @@ use failure::placement_table;
 use selection::Selection;
 use table::Table;
 
+/// What a backup or an export has if no checksum covers some of its data.
+pub(crate) const UNVERIFIED_DATA: &str = "data that no checksum could verify";
+
 /// Maximum number of plan steps printed before the plan is executed.
 const MAX_PREVIEW_STEPS: usize = 20;
 

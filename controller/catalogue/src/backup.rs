@@ -134,7 +134,11 @@ impl FromRow<'_, SqliteRow> for Damage {
 
 /// Loads the damaged backups of one remote or of all, ordered by remote.
 pub fn damaged<'a>(conn: &'a mut SqliteConnection, remote: Option<&'a str>) -> Loading<'a, Vec<Damage>> {
-    Box::pin(sqlx::query_as(sql::DAMAGED_BACKUPS).bind(remote).fetch_all(conn))
+    Box::pin(
+        sqlx::query_as(sql::damage::DAMAGED_BACKUPS)
+            .bind(remote)
+            .fetch_all(conn),
+    )
 }
 
 /// Loads all remotes, ordered by name.

@@ -2,7 +2,7 @@
 //!
 //! Nodes and engines forget what they have found when they restart, so the leader records it here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{ReplicaId, SnapshotId};
@@ -33,6 +33,9 @@ pub struct Damage {
     /// The replicas whose damage a scrub has only reported, each with the run of that scrub.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replicas: BTreeMap<ReplicaId, u64>,
+    /// The replicas on which a scrub has found something, until a scrub reaches the end.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unchecked: BTreeSet<ReplicaId>,
     /// The snapshot with mismatches from which the data came, until a user acknowledges it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inherited_from: Option<String>,
@@ -84,6 +87,26 @@ impl Damage {
         }
     }
 
+    /// A repair says nothing about the data that the scrub has not reached.
+    pub(crate) fn track_unchecked(&mut self, report: &ScrubReport) {
+        for finding in &report.findings {
+            self.unchecked
+                .extend(finding.unreadable.iter().chain(&finding.mismatched));
+        }
+        if report.end == Some(ScrubEnd::Complete) {
+            self.unchecked.clear();
+        }
+    }
+
+    /// Lists the lost sectors of the snapshot that the data comes from, until a scrub after `run` has passed them.
+    pub(crate) fn inherit(&mut self, loss: &Loss, run: u64) {
+        for offset in &loss.sectors {
+            if let Some(seen) = self.sighting(*offset) {
+                *seen = Sighting { run, epoch: None };
+            }
+        }
+    }
+
     fn sighting(&mut self, offset: u64) -> Option<&mut Sighting> {
         let fits = self.lost.len() < MAX_LOST_SECTORS || self.lost.contains_key(&offset);
         fits.then(|| self.lost.entry(offset).or_default())
@@ -118,6 +141,64 @@ pub struct CheckState {
     pub damaged: u64,
     /// The offsets of the first of them.
     pub offsets: Vec<u64>,
+}
+
+impl CheckState {
+    /// Its damaged sectors, if it has any.
+    pub fn loss(&self) -> Option<Loss> {
+        (self.damaged > 0).then(|| Loss {
+            sectors: self.offsets.iter().copied().collect(),
+            is_complete: self.damaged <= self.offsets.len() as u64,
+        })
+    }
+}
+
+/// What is known about a snapshot replica. The default is that nothing is wrong.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CopyCondition {
+    /// The result of its last verification.
+    pub check: CheckState,
+    /// It was rebuilt from another snapshot replica.
+    pub is_copy: bool,
+    /// Its disk may have been rolled back to an earlier attempt of the snapshot (S6).
+    pub is_outdated: bool,
+}
+
+/// The sectors that some data lacks. The default is a loss of unknown extent.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Loss {
+    /// The offsets that are known.
+    pub sectors: BTreeSet<u64>,
+    /// Whether these are all.
+    pub is_complete: bool,
+}
+
+impl Loss {
+    /// The loss that a list of at most [`MAX_LOST_SECTORS`] offsets describes.
+    pub fn listed(sectors: BTreeSet<u64>) -> Option<Self> {
+        let is_complete = sectors.len() < MAX_LOST_SECTORS;
+        (!sectors.is_empty()).then_some(Self { sectors, is_complete })
+    }
+
+    /// Whether data with this loss has every good sector of data with the `other` loss.
+    pub fn is_within(&self, other: &Self) -> bool {
+        self.is_complete && self.sectors.is_subset(&other.sectors)
+    }
+
+    /// What no replica of a snapshot has. `inherited` was lost when it was taken, and `found` has the check of each.
+    pub(crate) fn of_snapshot(inherited: &BTreeSet<u64>, found: &[&CheckState]) -> Option<Self> {
+        let known = Self::listed(inherited.clone());
+        let each: Option<Vec<Self>> = found.iter().map(|check| check.loss()).collect();
+        let common = each.into_iter().flatten().reduce(|one, other| Self {
+            sectors: &one.sectors & &other.sectors,
+            is_complete: one.is_complete && other.is_complete,
+        });
+        let Some(common) = common else { return known };
+        let sectors = &common.sectors | inherited;
+        let is_counted = found.iter().any(|check| check.damaged <= sectors.len() as u64);
+        let is_complete = known.is_none_or(|known| known.is_complete) && (common.is_complete || is_counted);
+        (!is_complete || !sectors.is_empty()).then_some(Self { sectors, is_complete })
+    }
 }
 
 /// The checksum errors of a pool since a user cleared them or its disk was replaced.

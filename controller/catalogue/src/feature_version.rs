@@ -12,7 +12,7 @@ use crate::command::{
 };
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = TEAMS;
+pub const NEWEST: u32 = VERDICTS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -96,6 +96,10 @@ pub const MIRRORS: u32 = 16;
 
 /// A tenant or class can have an I/O ceiling, and webhooks can be created.
 pub const TEAMS: u32 = 17;
+
+/// Damage passes to snapshots, to retention and to all backups that share it. A replica is suspect until a scrub has
+/// checked it to the end, and a snapshot replica can be checked before a volume is made from it.
+pub const VERDICTS: u32 = 18;
 
 impl Action {
     /// The feature version from which this command may enter the log. An older controller would stop on it, or

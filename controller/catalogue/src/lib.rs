@@ -7,6 +7,11 @@
 //!
 //! State that satellites observe (heartbeats, free space, progress) is not stored here.
 
+#![expect(
+    clippy::disallowed_fields,
+    reason = "this crate records what the verdicts are made from"
+)]
+
 pub mod annotation;
 pub mod api_token;
 mod apply;

@@ -210,6 +210,8 @@ pub struct Volume {
     pub checksums: Option<ChecksumPhase>,
     /// The known damage.
     pub damage: Damage,
+    /// The number of checksum errors of each replica's pool, if it has any.
+    pub pool_errors: BTreeMap<ReplicaId, u64>,
     /// The snapshot replicas that are being verified or are damaged.
     pub snapshot_checks: Vec<SnapshotCheck>,
 }

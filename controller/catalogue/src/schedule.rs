@@ -3,7 +3,7 @@
 //! A snapshot's row holds the ID of the schedule that created it. Only that ID makes it the schedule's own, so
 //! neither a similar snapshot name nor a recreated schedule can cause its deletion.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
@@ -11,8 +11,11 @@ use stor_api::objects::{CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
+use crate::checksums::Loss;
 use crate::command::{ScheduleRun, StoredScheduleSpec, Target};
+use crate::feature_version::VERDICTS;
 use crate::query::{Loading, Result, from_columns, integer, json, malformed, uuid};
+use crate::snapshot::{SnapshotFilter, snapshots};
 use crate::{load, sql};
 
 /// Maximum number of schedules. The leader examines all of them every second.
@@ -81,8 +84,8 @@ from_columns!(VolumeFailure {
     total
 });
 
-/// A snapshot that a schedule owns and that is not being deleted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// A snapshot or a backup that a schedule owns and that is not being deleted.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnedSnapshot {
     /// Snapshot ID.
     pub id: SnapshotId,
@@ -93,12 +96,14 @@ pub struct OwnedSnapshot {
 }
 
 /// The state of a snapshot, as far as retention depends on it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Content {
     /// The snapshot is being created.
     Pending,
     /// The snapshot is ready.
     Good,
+    /// The snapshot is ready, but lacks some sectors.
+    Damaged(Loss),
     /// The snapshot is marked as failed, but has replicas that may be complete.
     Uncertain,
     /// The snapshot has failed and holds no data.
@@ -106,15 +111,17 @@ pub enum Content {
 }
 
 impl OwnedSnapshot {
-    /// Whether a newer snapshot among `all` makes it safe to delete `self`. Data is given up only for a newer
-    /// good snapshot, so the newest good one is never superseded.
-    pub fn is_superseded(&self, all: &[Self]) -> bool {
-        let mut newer = all.iter().filter(|other| other.planned > self.planned);
-        match self.content {
-            Content::Pending => false,
-            Content::Good | Content::Uncertain => newer.any(|other| other.content == Content::Good),
-            Content::Empty => newer.next().is_some(),
-        }
+    /// The newest snapshot among `all` that makes it safe to delete `self`. Data is given up only for newer data that has
+    /// every good sector of it, so neither the newest good snapshot nor the last copy of a sector has a successor.
+    pub fn successor<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let replaces = |newer: &&Self| match (&self.content, &newer.content) {
+            (Content::Pending, _) => false,
+            (Content::Empty, _) | (_, Content::Good) => true,
+            (Content::Damaged(own), Content::Damaged(other)) => other.is_within(own),
+            (Content::Good | Content::Uncertain | Content::Damaged(_), _) => false,
+        };
+        let newer = all.iter().filter(|other| other.planned > self.planned);
+        newer.filter(replaces).max_by_key(|other| other.planned)
     }
 }
 
@@ -250,9 +257,30 @@ pub fn prune_pending(conn: &mut SqliteConnection, limit: u64) -> Loading<'_, Vec
 
 /// Loads the snapshots with the same schedule ID and volume ID as `snapshot`, newest first.
 pub fn series_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, Vec<OwnedSnapshot>> {
-    Box::pin(
-        sqlx::query_as(sql::SNAPSHOT_SERIES)
-            .bind(snapshot.to_string())
-            .fetch_all(conn),
-    )
+    Box::pin(async move {
+        let query = sqlx::query(sql::SNAPSHOT_SERIES).bind(snapshot.to_string());
+        let (mut series, mut suspects) = (Vec::new(), BTreeSet::new());
+        for row in query.fetch_all(&mut *conn).await? {
+            let one = OwnedSnapshot::from_row(&row)?;
+            if one.content == Content::Good && row.try_get("has_damage")? {
+                suspects.insert(one.id);
+            }
+            series.push(one);
+        }
+        // Commands are applied by this list, so every controller must see the same one.
+        if suspects.is_empty() || load::feature_version(conn).await? < VERDICTS {
+            return Ok(series);
+        }
+        let suspects = snapshots(conn, SnapshotFilter::Listed(&suspects)).await?;
+        let mut losses: BTreeMap<_, _> = suspects
+            .iter()
+            .filter_map(|one| Some((one.id, one.loss()?)))
+            .collect();
+        for one in &mut series {
+            if let Some(loss) = losses.remove(&one.id) {
+                one.content = Content::Damaged(loss);
+            }
+        }
+        Ok(series)
+    })
 }

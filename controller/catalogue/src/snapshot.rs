@@ -23,13 +23,14 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::snapshot_rebuild::all_replicas_have_snapshot;
-use stor_replication::volume_row::SyncState;
+use stor_replication::volume_row::{ReplicaEntry, SyncState};
 use uuid::Uuid;
 
 use super::command::{CloneSpec, FreezePhase};
-use super::row::{ReplicaPhase, Volume, VolumePhase};
+use super::row::{ReplicaLocation, ReplicaPhase, Volume, VolumePhase};
 use super::sql;
-use crate::query::Loading;
+use crate::checksums::{CheckState, CopyCondition, Loss};
+use crate::query::{Loading, json};
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -140,6 +141,10 @@ pub struct Snapshot {
     /// Number of extents in which the volume's replicas were known to differ when the snapshot was taken. 0 if only
     /// a later scrub found mismatches, which the snapshot may have too.
     pub mismatches: Option<u32>,
+    /// The offsets of the sectors that the volume had lost when the snapshot was taken.
+    pub inherited_loss: BTreeSet<u64>,
+    /// More than one engine may have attempted the snapshot, each with other content.
+    pub is_repeated: bool,
 }
 
 impl Snapshot {
@@ -159,6 +164,19 @@ impl Snapshot {
         Some(format!(
             "taken while the volume's replicas differed in {extents}, so it may hold wrong data"
         ))
+    }
+
+    /// The sectors that no replica of the snapshot has, as far as that is known.
+    pub fn loss(&self) -> Option<Loss> {
+        self.loss_among(|_| true)
+    }
+
+    /// Like [`Self::loss`], for the ready replicas that `counts` selects.
+    pub fn loss_among(&self, counts: impl Fn(ReplicaId) -> bool) -> Option<Loss> {
+        let all = self.replicas.iter();
+        let counted = all.filter(|(id, copy)| counts(**id) && copy.phase == SnapshotReplicaPhase::Ready);
+        let found: Vec<_> = counted.map(|(_, copy)| &copy.condition.check).collect();
+        Loss::of_snapshot(&self.inherited_loss, &found)
     }
 
     /// Whether the snapshot is ready or is being created.
@@ -196,7 +214,8 @@ impl Snapshot {
     }
 
     /// Whether a snapshot replica can be deleted without loss: the volume has no replica in its pool, and
-    /// every remaining or planned replica of the volume has its own snapshot replica.
+    /// every remaining or planned replica of the volume has its own snapshot replica. One that may be outdated is also
+    /// surplus when it can be rebuilt from one that is not.
     //= docs/dev/replication.md#S7
     pub fn is_surplus(&self, volume: &Volume, snap_replica: &SnapshotReplica) -> bool {
         let locations = || {
@@ -207,8 +226,19 @@ impl Snapshot {
         let occupied = locations().any(|(member, location)| {
             alive(location.phase) && snap_replica.is_at(&member.node, &location.pool)
         });
-        if self.phase != SnapshotPhase::Ready || !is_stable(volume) || occupied {
+        if self.phase != SnapshotPhase::Ready || !is_stable(volume) {
             return false;
+        }
+        if occupied {
+            let is_back = |(member, location): (&ReplicaEntry, &ReplicaLocation)| {
+                member.state == SyncState::InSync && snap_replica.is_at(&member.node, &location.pool)
+            };
+            let is_source = |other: &SnapshotReplica| {
+                other.phase == SnapshotReplicaPhase::Ready && !other.condition.is_outdated
+            };
+            return snap_replica.condition.is_outdated
+                && locations().any(is_back)
+                && self.replicas.values().any(is_source);
         }
         let staying =
             locations().filter(|(member, location)| alive(location.phase) && !member.pending_removal);
@@ -250,8 +280,8 @@ pub struct SnapshotReplica {
     pub pool: String,
     /// Life cycle phase.
     pub phase: SnapshotReplicaPhase,
-    /// Whether it has unrepaired damage.
-    pub damaged: bool,
+    /// What is known about its data.
+    pub condition: CopyCondition,
 }
 
 /// Whether the volume is available and verified, so that its set of replicas can be relied on.
@@ -277,6 +307,8 @@ pub struct Source {
     pub volume: VolumeId,
     /// The number of the snapshot replica.
     pub replica: ReplicaId,
+    /// The snapshot replica is being checked and repaired first.
+    pub awaits_check: bool,
 }
 
 fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
@@ -325,6 +357,8 @@ impl FromRow<'_, SqliteRow> for Snapshot {
             clone: clone(row)?,
             freeze: freeze(row)?,
             mismatches: row.try_get("mismatches")?,
+            inherited_loss: json(row, "lost")?,
+            is_repeated: row.try_get("repeated")?,
             clone_created: row.try_get("clone_made")?,
             tenant: row.try_get("tenant")?,
             replicas: BTreeMap::new(),
@@ -343,7 +377,15 @@ impl FromRow<'_, SqliteRow> for SnapshotReplicaRow {
         let snap_replica = SnapshotReplica {
             node: row.try_get("node")?,
             pool: row.try_get("pool")?,
-            damaged: row.try_get("damaged")?,
+            condition: CopyCondition {
+                check: CheckState {
+                    pending: row.try_get("pending")?,
+                    damaged: row.try_get("damaged")?,
+                    offsets: json(row, "offsets")?,
+                },
+                is_copy: row.try_get("is_copy")?,
+                is_outdated: row.try_get("outdated")?,
+            },
             phase: phase.ok_or_else(|| malformed("phase", &text))?.0,
         };
         let id = SnapshotId(uuid(row, "snapshot")?);
@@ -358,6 +400,7 @@ impl FromRow<'_, SqliteRow> for Source {
             snapshot: SnapshotId(uuid(row, "source_snapshot")?),
             volume: VolumeId(uuid(row, "source_volume")?),
             replica: ReplicaId(row.try_get("source_replica")?),
+            awaits_check: row.try_get("awaits_check")?,
         })
     }
 }

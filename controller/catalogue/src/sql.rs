@@ -11,6 +11,7 @@ macro_rules! statements {
     };
 }
 
+pub(crate) mod damage;
 pub(crate) mod logins;
 pub(crate) mod mirrors;
 pub(crate) mod schedules;
@@ -307,6 +308,9 @@ statements! {
         'pending', json(IIF(k.pending, 'true', 'false')), 'offsets', json(k.offsets)))) FROM snapshot_checks k \
         CROSS JOIN snapshot_copies c ON c.snapshot = k.snapshot AND c.replica = k.replica \
         CROSS JOIN snapshots n ON n.id = k.snapshot WHERE k.volume = v.id AND c.phase = 'ready') AS snapshot_checks, \
+        (SELECT json_group_object(CAST(r.replica AS TEXT), p.errors ->> 'errors') FROM replicas r \
+        CROSS JOIN pools p ON p.name = r.pool AND p.node = r.node \
+        WHERE r.volume = v.id AND p.errors <> '{}' AND p.errors ->> 'errors' > 0) AS pool_errors, \
         v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
         COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
@@ -404,9 +408,9 @@ statements! {
         AND r.phase = 'ready' AND r.in_sync = 1 AND r.leaving = 0 AND NOT EXISTS ( \
             SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.node = r.node AND c.pool = r.pool \
             AND c.phase = 'ready')) \
-        OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.phase <> 'deleting' AND NOT EXISTS ( \
+        OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.phase <> 'deleting' AND (c.outdated OR NOT EXISTS ( \
             SELECT 1 FROM replicas r WHERE r.volume = s.volume AND r.node = c.node AND r.pool = c.pool \
-            AND r.phase <> 'deleting')))";
+            AND r.phase <> 'deleting'))))";
     /// Snapshots with a replica on node `?1`. `?2` is a pool, or NULL for all pools.
     SNAPSHOT_IDS_AT = "SELECT DISTINCT snapshot FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     SNAPSHOT_IDS_OF = "SELECT id FROM snapshots WHERE volume = ?";
@@ -429,11 +433,13 @@ statements! {
     SNAPSHOT_IDS_IN_GROUP = "SELECT id FROM snapshots WHERE batch = ?";
     /// `?` is a JSON list of ids.
     SNAPSHOTS = "SELECT s.id, s.volume, s.volume_name, s.name, s.size, s.phase, s.reason, s.batch, s.go, s.queued, \
-        s.freeze, s.created, s.revision, s.clone, s.clone_made, s.mismatches, s.tenant, (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
+        s.freeze, s.created, s.revision, s.clone, s.clone_made, s.mismatches, s.lost, s.repeated, s.tenant, \
+        (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
         FROM snapshots s WHERE s.id IN (SELECT value FROM json_each(?)) ORDER BY s.queued, s.id";
     /// `?` is a JSON list of ids.
-    SNAPSHOT_REPLICAS = "SELECT snapshot, replica, node, pool, phase, EXISTS (SELECT 1 FROM snapshot_checks k \
-        WHERE k.snapshot = c.snapshot AND k.replica = c.replica AND k.damaged > 0) AS damaged FROM snapshot_copies c \
+    SNAPSHOT_REPLICAS = "SELECT snapshot, replica, node, pool, phase, is_copy, outdated, COALESCE(pending, 0) AS pending, \
+        COALESCE(damaged, 0) AS damaged, COALESCE(offsets, '[]') AS offsets \
+        FROM snapshot_copies LEFT JOIN snapshot_checks USING (snapshot, replica) \
         WHERE snapshot IN (SELECT value FROM json_each(?)) ORDER BY snapshot, replica";
     INSERT_SNAPSHOT = "INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, \
         created, revision, tenant) VALUES (?, ?, ?, ?, ?, 'creating', '', ?, 0, ?, ?, ?, ?)";
@@ -454,8 +460,11 @@ statements! {
     /// Counts the snapshot replicas on node `?1`. `?2` is a pool, or NULL for all pools.
     COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     DELETE_SNAPSHOT_REPLICAS_ON = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
-    SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica FROM replicas \
-        INDEXED BY replicas_source WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
+    /// A replica waits only for a check that was requested by then, or a stream of clones would starve it.
+    SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica, EXISTS (SELECT 1 \
+        FROM snapshot_checks k WHERE k.snapshot = source_snapshot AND k.replica = source_replica AND k.pending \
+        AND k.rate = 0 AND k.run <= (SELECT revision FROM volumes WHERE id = r.volume)) AS awaits_check \
+        FROM replicas r INDEXED BY replicas_source WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
     SOURCE_USERS = "SELECT COUNT(*) FROM replicas WHERE phase = 'creating' AND source_snapshot = ?";
     /// Counts by pool the replicas of the volumes that were restored from a snapshot or cloned from its
     /// volume. Replicas that are being replaced are excluded.
@@ -521,23 +530,6 @@ statements! {
     FORGET_CHECKSUMS_OFF = "UPDATE volumes SET checksums = NULL WHERE checksums = 'off'";
     VOLUME_IDS_CONVERTING = "SELECT id FROM volumes v WHERE checksums = 'converting' \
         AND NOT EXISTS (SELECT 1 FROM attachments WHERE volume = v.id AND purpose = 'user') LIMIT 256";
-    SET_DAMAGE = "UPDATE volumes SET damage = ? WHERE id = ?";
-    SET_POOL_ERRORS = "UPDATE pools SET errors = ? WHERE name = ? AND node = ?";
-    SET_SNAPSHOT_MISMATCHES = "UPDATE snapshots SET mismatches = ? WHERE id = ?";
-    SUSPECT_SNAPSHOTS = "UPDATE snapshots SET mismatches = 0 WHERE volume = ? AND mismatches IS NULL";
-    /// The parameters are the log index, the rate and the volume.
-    BEGIN_SNAPSHOT_CHECKS = "INSERT INTO snapshot_checks SELECT c.snapshot, c.replica, s.volume, ?1, ?2, 1, 0, '[]' \
-        FROM snapshots s CROSS JOIN snapshot_copies c ON c.snapshot = s.id \
-        WHERE s.volume = ?3 AND s.phase = 'ready' AND c.phase = 'ready' \
-        ON CONFLICT DO UPDATE SET run = ?1, rate = ?2, pending = 1";
-    CANCEL_SNAPSHOT_CHECKS = "DELETE FROM snapshot_checks WHERE volume = ? AND damaged = 0";
-    SET_SNAPSHOT_CHECK = "INSERT INTO snapshot_checks VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) \
-        ON CONFLICT DO UPDATE SET pending = ?6, damaged = ?7, offsets = ?8";
-    DELETE_SNAPSHOT_CHECK = "DELETE FROM snapshot_checks WHERE snapshot = ? AND replica = ?";
-    TOUCH_CHECKING_NODES = "UPDATE nodes SET desired = ? WHERE name IN (SELECT c.node FROM snapshot_checks k \
-        CROSS JOIN snapshot_copies c ON c.snapshot = k.snapshot AND c.replica = k.replica WHERE k.volume = ?)";
-    COUNT_UNVERIFIED_SNAPSHOT = "UPDATE scrubs SET unverified_snapshots = unverified_snapshots + 1 WHERE volume = ?";
-    COUNT_SNAPSHOT_REPAIR = "UPDATE scrubs SET repaired_snapshots = repaired_snapshots + 1 WHERE volume = ?";
 
     /// `?1` is a name, or NULL for all schedules.
     SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
@@ -574,7 +566,8 @@ statements! {
     END_PRUNE = "UPDATE snapshots SET prune_pending = 0 WHERE id = ? AND schedule = ? AND prune_pending = 1 \
         AND phase IN ('ready', 'failed')";
     SNAPSHOT_SERIES = "SELECT s.id, s.planned, s.phase, EXISTS (SELECT 1 FROM snapshot_copies c \
-        WHERE c.snapshot = s.id AND c.phase <> 'deleting') AS has_replicas \
+        WHERE c.snapshot = s.id AND c.phase <> 'deleting') AS has_replicas, s.lost <> '[]' \
+        OR EXISTS (SELECT 1 FROM snapshot_checks k WHERE k.snapshot = s.id AND k.damaged > 0) AS has_damage \
         FROM snapshots t JOIN snapshots s ON s.schedule = t.schedule AND s.volume = t.volume \
         WHERE t.id = ? AND s.phase <> 'deleting' ORDER BY s.planned DESC";
     SCHEDULE_FAILURES = "SELECT volume_name, planned, reason, \
@@ -606,12 +599,6 @@ statements! {
     SET_REMOTE = "INSERT INTO remotes (name, spec, created, revision) VALUES (?, ?, ?, ?) \
         ON CONFLICT (name) DO UPDATE SET spec = excluded.spec, revision = excluded.revision";
     DELETE_REMOTE = "DELETE FROM remotes WHERE name = ?";
-    DAMAGED_BACKUPS = "SELECT remote, backup, volume, snapshot, reason FROM damaged_backups \
-        WHERE ?1 IS NULL OR remote = ?1 ORDER BY remote, backup";
-    SET_BACKUP_DAMAGE = "INSERT OR REPLACE INTO damaged_backups (remote, backup, volume, snapshot, reason) \
-        VALUES (?, ?, ?, ?, ?)";
-    /// Forgets the damage of the backup `?2` in remote `?1`, or of all its backups.
-    CLEAR_BACKUP_DAMAGE = "DELETE FROM damaged_backups WHERE remote = ?1 AND (?2 IS NULL OR backup = ?2)";
     BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs WHERE id = ?";
     /// The parameters are the cursor, a tenant or NULL, a volume name or NULL, and the limit.
@@ -700,7 +687,7 @@ statements! {
         AND NOT EXISTS (SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase = 'ready' AND ( \
             EXISTS (SELECT 1 FROM replicas r WHERE r.volume = v.id AND NOT EXISTS ( \
             SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.node = r.node AND c.pool = r.pool)) \
-            OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND (c.phase <> 'ready' OR NOT EXISTS ( \
+            OR EXISTS (SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND (c.phase <> 'ready' OR c.outdated OR NOT EXISTS ( \
             SELECT 1 FROM replicas r WHERE r.volume = v.id AND r.node = c.node AND r.pool = c.pool))))) \
         THEN (SELECT IIF(MIN(phase = 'ready' AND in_sync = 1 AND leaving = 0), \
             json_group_array(json_array(replica, node, milestone)), NULL) FROM replicas WHERE volume = v.id) END, \

@@ -4,7 +4,8 @@
 //! their storage now. A copy counts only if its node names it, so silence, a timeout and an incomplete answer all
 //! keep the data. A satellite that is too old to be asked is judged by its last report.
 //!
-//! Non-goal: finding wrong bytes, which takes a scrub. Damage that is already known counts.
+//! Non-goal: finding wrong bytes, which takes a scrub. What is already known counts, as a
+//! [verdict](stor_decisions::verdict).
 //! `docs/dev/control-plane.md` lists the guarded paths.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +13,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
-use stor_decisions::checksums::is_damaged;
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::failed_pools::{failure, is_unusable};
-use stor_decisions::status::is_rolled_back;
+use stor_decisions::verdict::snapshot::{Judged, judge};
+use stor_decisions::verdict::{self, Defect, Objection, Verdict};
 use stor_proto::Features;
 use stor_proto::satellite::{ProbeRequest, ProbeResponse, ReplicaState, SnapshotReplicaState};
 use stor_replication::ids::{ReplicaId, VolumeId};
@@ -119,56 +120,43 @@ impl Evidence {
         is_confirmed && !is_unusable(volume, id, &self.observed)
     }
 
-    /// The replicas that have every write, can be read, and are not about to be removed.
-    pub fn usable_replicas(&self, volume: &Volume) -> BTreeSet<ReplicaId> {
+    /// The replicas that have every write, can be read, and are not about to be removed, each with its verdict.
+    pub fn usable_replicas(&self, volume: &Volume) -> BTreeMap<ReplicaId, Verdict> {
         let usable = volume.row.replicas.iter().filter(|(id, member)| {
-            member.state == SyncState::InSync
-                && !member.pending_removal
-                && self.is_readable(volume, **id)
-                && !is_rolled_back(volume, **id, &self.observed)
+            member.state == SyncState::InSync && !member.pending_removal && self.is_readable(volume, **id)
         });
-        usable.map(|(id, _)| *id).collect()
+        let judged = usable.map(|(id, _)| (*id, verdict::of_replica(volume, *id, &self.observed)));
+        judged
+            .filter(|(_, verdict)| *verdict != Verdict::Damaged(Defect::RolledBack))
+            .collect()
     }
 
-    /// Whether the volume keeps its data without the replicas in `removed`.
-    pub(crate) fn volume_survives(&self, volume: &Volume, removed: &[ReplicaId]) -> bool {
+    /// Checks that the volume keeps its data without the replicas in `removed`.
+    pub(crate) fn check_removal(&self, volume: &Volume, removed: &[ReplicaId]) -> Result<(), Risk> {
         // Only replicas that were never in sync are exempt. A stale replica may hold the only remaining data.
-        let mut members = removed.iter().filter_map(|id| volume.row.replicas.get(id));
-        members.all(ReplicaEntry::is_new)
-            || self
-                .usable_replicas(volume)
-                .iter()
-                .any(|id| !removed.contains(id))
-                && !self.leaves_only_damaged(volume, removed)
-    }
-
-    /// Whether a removed replica may have the only good copy of sectors that are damaged on the remaining ones.
-    pub(crate) fn leaves_only_damaged(&self, volume: &Volume, removed: &[ReplicaId]) -> bool {
-        let mut remaining = self.usable_replicas(volume);
-        remaining.retain(|id| !removed.contains(id));
-        !remaining.is_empty()
-            && remaining.iter().all(|id| is_damaged(volume, *id, &self.observed))
-            && volume
-                .row
-                .in_sync()
-                .any(|id| removed.contains(&id) && !is_unusable(volume, id, &self.observed))
-    }
-
-    /// Whether a snapshot has a usable replica among those for which `stays` holds.
-    pub fn snapshot_survives(&self, snapshot: &Snapshot, stays: impl Fn(&SnapshotReplica) -> bool) -> bool {
-        let name = snapshot.id.to_string();
-        let has_damage = |id: &ReplicaId, copy: &SnapshotReplica| {
-            let report = self.observed.snapshot_replica(&copy.node, snapshot.id, *id);
-            copy.damaged || report.is_some_and(|report| report.damaged_sectors > 0)
-        };
-        // A damaged replica stands in only for others that are no better.
-        let mut leaving = snapshot
-            .replicas
+        if removed
             .iter()
-            .filter(|(_, copy)| !stays(copy))
-            .peekable();
-        let tolerates_damage = leaving.peek().is_some() && leaving.all(|(id, copy)| has_damage(id, copy));
-        snapshot.replicas.iter().any(|(id, copy)| {
+            .filter_map(|id| volume.row.replicas.get(id))
+            .all(ReplicaEntry::is_new)
+        {
+            return Ok(());
+        }
+        let stays: Vec<_> = self
+            .usable_replicas(volume)
+            .into_keys()
+            .filter(|id| !removed.contains(id))
+            .collect();
+        match verdict::objection(volume, &stays, removed, &self.observed) {
+            Some(objection) => Err(Risk::NotGood(objection)),
+            None if stays.is_empty() => Err(Risk::NoneUsable),
+            None => Ok(()),
+        }
+    }
+
+    /// The replicas of a snapshot that can be read.
+    fn usable_copies<'a>(&'a self, snapshot: &'a Snapshot, volume: Option<&Volume>) -> Vec<Judged<'a>> {
+        let (name, mut all) = (snapshot.id.to_string(), judge(snapshot, volume, &self.observed));
+        all.retain(|Judged { id, copy, .. }| {
             let is_confirmed = match self.answers.get(&(copy.node.clone(), snapshot.volume)) {
                 Some(Some(answer)) => answer
                     .snapshots
@@ -180,11 +168,44 @@ impl Evidence {
                 }
                 None => false,
             };
-            is_confirmed
-                && stays(copy)
-                && (tolerates_damage || !has_damage(id, copy))
-                && copy.phase == SnapshotReplicaPhase::Ready
-                && failure(&self.observed, &copy.node, &copy.pool).is_none()
-        })
+            is_confirmed && failure(&self.observed, &copy.node, &copy.pool).is_none()
+        });
+        all
     }
+
+    /// Whether a snapshot of `volume` keeps its data with only the replicas for which `stays` holds.
+    pub fn snapshot_survives(
+        &self,
+        snapshot: &Snapshot,
+        volume: Option<&Volume>,
+        stays: impl Fn(&SnapshotReplica) -> bool,
+    ) -> bool {
+        let mut staying = self.usable_copies(snapshot, volume);
+        staying.retain(|one| stays(one.copy));
+        let mut going = judge(snapshot, volume, &self.observed)
+            .into_iter()
+            .filter(|one| !stays(one.copy));
+        !staying.is_empty() && going.all(|gone| staying.iter().any(|one| one.can_replace(&gone)))
+    }
+
+    /// Whether a snapshot can be read, and is as good as retention takes it to be.
+    pub(crate) fn snapshot_is_whole(&self, snapshot: &Snapshot, volume: &Volume) -> bool {
+        let loss = snapshot.loss();
+        // A snapshot inherits only the damage that was recorded when it was taken.
+        if loss.is_none() && verdict::lacks_sectors(volume, &self.observed) {
+            return false;
+        }
+        self.usable_copies(snapshot, Some(volume))
+            .iter()
+            .any(|one| one.is_whole(loss.as_ref()))
+    }
+}
+
+/// Why the removal of replicas could lose data.
+#[derive(Debug)]
+pub(crate) enum Risk {
+    /// No node has confirmed a remaining replica.
+    NoneUsable,
+    /// A removed replica may have the only good copy of some sectors.
+    NotGood(Objection),
 }

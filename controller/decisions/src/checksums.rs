@@ -115,21 +115,18 @@ pub fn damage(volume: &Volume, observed: &Observations) -> Damage {
     damage
 }
 
-/// Whether a replica has unrepaired damage of its own, beyond the sectors that all replicas have lost.
-pub fn is_damaged(volume: &Volume, id: ReplicaId, observed: &Observations) -> bool {
-    let state = of_replica(volume, id, observed).unwrap_or_default();
-    volume.has_checksums()
-        && (volume.damage.replicas.contains_key(&id)
-            || state.errors.saturating_sub(state.repaired) > damage(volume, observed).lost.len() as u64)
-}
-
-/// The state to record for a snapshot replica. `check` is its present record.
-pub fn snapshot_state(check: Option<&SnapshotCheck>, report: &SnapshotReplicaStatus) -> CheckState {
+/// The state to record for a snapshot replica. `check` is its present record. A satellite that `can_check` ends every
+/// check, also of a snapshot replica without a table.
+#[expect(clippy::disallowed_fields, reason = "it is recorded for the verdicts")]
+pub fn snapshot_state(
+    check: Option<&SnapshotCheck>,
+    report: &SnapshotReplicaStatus,
+    can_check: bool,
+) -> CheckState {
     let mut state = check.map(|check| check.state.clone()).unwrap_or_default();
     let is_present = report.state() == SnapshotReplicaState::Present;
     let is_verified = is_present && check.is_some_and(|check| report.verified_run == check.run);
-    let is_unverifiable =
-        is_present && !report.has_checksums || report.state() == SnapshotReplicaState::Failed;
+    let is_unverifiable = is_present && !can_check || report.state() == SnapshotReplicaState::Failed;
     state.pending = !is_verified && !is_unverifiable;
     // A node that has restarted reports no damage until it has read the snapshot replica again.
     if is_verified || report.damaged_sectors > 0 {

@@ -1,7 +1,8 @@
 //! The controller's decisions, as functions of catalogue rows and of the reports in [`observed`].
 //!
 //! [`placement`] chooses nodes and pools, [`recovery`] compares a restored catalogue with the data, [`schedule`]
-//! finds due runs and expired snapshots, and [`status`] builds API objects and health checks.
+//! finds due runs and expired snapshots, [`verdict`] says which copy is good, and [`status`] builds API objects and
+//! health checks.
 //!
 //! Nothing here reads the database or uses the network. `stor-cluster` loads the rows and proposes the commands.
 
@@ -19,5 +20,6 @@ mod samples;
 pub mod schedule;
 pub mod status;
 pub mod target;
+pub mod verdict;
 pub mod wait_clock;
 pub mod webhook;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use stor_catalogue::checksums::Damage;
+use stor_catalogue::checksums::{CopyCondition, Damage};
 use stor_catalogue::command::{ClassTimeouts, RateLimits, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::row::{MinInSyncPolicy, ReplicaLocation, ReplicaPhase, Volume, VolumePhase};
-use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
@@ -46,6 +47,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         format: VolumeFormat::default(),
         checksums: None,
         damage: Damage::default(),
+        pool_errors: BTreeMap::new(),
         snapshot_checks: Vec::new(),
     }
 }
@@ -88,6 +90,39 @@ pub(crate) fn volume() -> Volume {
                 (ReplicaId(1), member("s2", stale)),
             ]),
         })
+    }
+}
+
+/// The snapshot db1@a of [`volume`], ready on s1 and s2.
+pub(crate) fn snapshot() -> Snapshot {
+    let copy = |node: &str| SnapshotReplica {
+        node: node.into(),
+        pool: "sp01".into(),
+        phase: SnapshotReplicaPhase::Ready,
+        condition: CopyCondition::default(),
+    };
+    Snapshot {
+        id: SnapshotId(Uuid::from_u128(5)),
+        volume: volume().row.volume,
+        volume_name: "db1".into(),
+        name: "a".into(),
+        size: 4096,
+        phase: SnapshotPhase::Ready,
+        reason: String::new(),
+        group: Uuid::from_u128(6),
+        group_size: 1,
+        committed: true,
+        queued: 1,
+        created: String::new(),
+        revision: 1,
+        clone: None,
+        clone_created: false,
+        freeze: None,
+        replicas: BTreeMap::from([(ReplicaId(0), copy("s1")), (ReplicaId(1), copy("s2"))]),
+        tenant: None,
+        mismatches: None,
+        inherited_loss: [].into(),
+        is_repeated: false,
     }
 }
 

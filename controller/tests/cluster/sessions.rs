@@ -222,7 +222,10 @@ async fn satellite_receives_changes_to_the_controller_list() {
     let (_root, controllers) = cluster(3).await;
     let satellite = diskless(&controllers, "k1").await;
     let received = || satellite.state.lock().unwrap().controllers.clone();
-    assert_eq!(received().len(), 3);
+    until("the satellite has received the list", async || {
+        received().len() == 3
+    })
+    .await;
     let sessions = satellite.state.lock().unwrap().sessions;
     controllers[0].client().remove_controller("c3").await.unwrap();
     let mut remaining = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));

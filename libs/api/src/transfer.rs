@@ -130,6 +130,9 @@ pub struct Transfer {
     pub image_checksum: Option<String>,
     /// While verifying: the offset that the slowest node has reached.
     pub verified_bytes: u64,
+    /// The export has read data that no replica of the snapshot can verify, although the volume has checksums.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified: bool,
 }
 
 /// Whether an image of `image_bytes` needs padding, and no more, to fill a volume of `size` bytes.

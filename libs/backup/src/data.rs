@@ -14,7 +14,8 @@ use crate::format::{CHUNK_BYTES, CHUNK_SIZE};
 
 /// The data of a snapshot. The methods may block.
 pub trait Source: Send + Sync {
-    /// Reads exactly `len` bytes. Both arguments are multiples of [`crate::CHUNK_SIZE`], except at the end.
+    /// Reads exactly `len` bytes. Both arguments are multiples of [`crate::CHUNK_SIZE`], except at the end. An
+    /// error of the kind [`io::ErrorKind::InvalidData`] reports damage, and is shown as it is.
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>>;
 
     /// Returns the sorted ranges within `range` that may differ from the snapshot `base`, or that may hold

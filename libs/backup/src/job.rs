@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::error::{Error, ErrorKind};
+use crate::condition::{Condition, Packs};
+use crate::error::{Error, ErrorKind, unless_damaged};
 use crate::format::records::CATALOGUE;
 use crate::history::all_records;
 pub use crate::history::{History, HistoryQuery};
@@ -87,7 +88,7 @@ impl Deletion {
     /// Much can happen while a prune is queued.
     async fn require_successor(&self, volume: &Volume, expired: &BackupName, run: &Run) -> Result<(), Error> {
         let all = all_records(volume, &expired.volume).await?;
-        let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
+        let mut packs = Packs::list(volume).await?;
         let (going, staying): (Vec<&Record>, Vec<&Record>) = all.iter().partition(|record| {
             self.backups
                 .contains(&(record.description.backup.clone(), record.description.snapshot_id))
@@ -102,7 +103,7 @@ impl Deletion {
                 && going
                     .iter()
                     .all(|old| lineage::retention_time(new, &old.description).is_some());
-            if is_successor && volume.is_usable(record, &packs, &damaged).await? {
+            if is_successor && packs.condition(record).await? != Condition::Damaged {
                 rival = rival_of(new, &all);
                 if rival.is_none() {
                     return Ok(());
@@ -264,6 +265,71 @@ pub struct Summary {
     /// After a scheduled backup: its record, with which the leader can queue a verification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Record>,
+    /// What the job has learnt about all backups of its volume.
+    #[serde(default, skip_serializing_if = "Findings::is_empty")]
+    pub findings: Findings,
+    /// The backup has read data that no replica of the snapshot can verify.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified: bool,
+}
+
+/// The backups of a volume that need suspect packs, each with its snapshot ID.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// Those that a verification would find damaged.
+    pub damaged: Vec<(BackupName, Uuid)>,
+    /// Those whose data in these packs is intact or repaired.
+    pub cleared: Vec<(BackupName, Uuid)>,
+    /// The snapshot IDs of all backups of the volume, unless they are too many. Another cluster may have deleted some.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub existing: Option<Vec<Uuid>>,
+}
+
+impl Findings {
+    /// Examines all backups of the volume of `backup`, after a job that has read or repaired packs.
+    pub async fn of(
+        repository: &Repository,
+        backup: &Description,
+        progress: &Arc<Progress>,
+    ) -> Result<Self, Error> {
+        let volume = repository.volume(backup.volume_id, progress);
+        let mut all = all_records(&volume, &backup.backup.volume).await?;
+        Ok(Self::examine(&volume, &mut all).await?.limited())
+    }
+
+    /// Also removes from `records` those that were deleted in the meantime.
+    async fn examine(volume: &Volume, records: &mut Vec<Record>) -> Result<Self, Error> {
+        let (mut packs, mut findings) = (Packs::list(volume).await?, Self::default());
+        for record in std::mem::take(records) {
+            let key = (record.description.backup.clone(), record.description.snapshot_id);
+            match packs.condition(&record).await? {
+                Condition::Unsuspected => {}
+                Condition::Cleared => findings.cleared.push(key),
+                // A deletion removes the record before the other objects.
+                Condition::Damaged if unless_damaged(volume.record(&key.0).await)? == Some(None) => continue,
+                Condition::Damaged => findings.damaged.push(key),
+            }
+            records.push(record);
+        }
+        let ids = records.iter().map(|record| record.description.snapshot_id);
+        findings.existing = (records.len() <= MAX_OWNED).then(|| ids.collect());
+        Ok(findings)
+    }
+
+    /// Keeps the newest backups of each list, so that the report stays small.
+    fn limited(mut self) -> Self {
+        for list in [&mut self.damaged, &mut self.cleared] {
+            list.sort_by_key(|(_, snapshot)| std::cmp::Reverse(*snapshot));
+            list.truncate(MAX_OWNED);
+        }
+        self
+    }
+
+    /// Whether nothing was learnt.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Summary {
@@ -287,27 +353,25 @@ impl Summary {
         // The figures in the record may be those of an earlier job.
         let mut summary = Self::so_far(progress);
         let volume = repository.volume(new.volume_id, progress);
-        let all = all_records(&volume, &new.backup.volume).await?;
+        let mut all = all_records(&volume, &new.backup.volume).await?;
         summary.record = new.run.as_ref().map(|_| record.clone());
         summary.rival = rival_of(new, &all);
-        if new.run.is_none() || summary.rival.is_some() {
-            return Ok(summary);
-        }
-        let series: Vec<_> = all
+        let findings = Findings::examine(&volume, &mut all).await?;
+        let series = all
             .into_iter()
-            .filter_map(|other| Some((lineage::retention_time(new, &other.description)?, other)))
-            .take(MAX_OWNED)
-            .collect();
-        let (packs, damaged) = (volume.packs().await?, volume.damage().await?);
-        for (planned, record) in series {
+            .filter(|_| new.run.is_some() && summary.rival.is_none())
+            .filter_map(|other| Some((lineage::retention_time(new, &other.description)?, other)));
+        for (planned, record) in series.take(MAX_OWNED) {
+            let key = (record.description.backup.clone(), record.description.snapshot_id);
             summary.owned.push(OwnedBackup {
-                is_damaged: !volume.is_usable(&record, &packs, &damaged).await?,
+                is_damaged: findings.damaged.contains(&key),
                 name: record.description.backup.name,
                 snapshot_id: record.description.snapshot_id,
                 planned,
                 volume: Some(record.description.backup.volume).filter(|name| *name != new.backup.volume),
             });
         }
+        summary.findings = findings.limited();
         Ok(summary)
     }
 }

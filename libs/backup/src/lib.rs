@@ -11,6 +11,7 @@ mod backup;
 mod collect;
 #[cfg(test)]
 mod compatibility_tests;
+mod condition;
 mod data;
 mod error;
 mod format;

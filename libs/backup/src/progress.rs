@@ -1,14 +1,17 @@
 //! Progress counters and the bandwidth limit.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error::{Error, Result};
+use crate::format::names::PackId;
 
 /// How often a throttled transfer reports activity and notices a new limit.
 const THROTTLE_STEPS_PER_SECOND: u64 = 10;
@@ -25,6 +28,7 @@ pub struct Progress {
     pub(crate) downloaded: AtomicU64,
     activity: AtomicU64,
     cancelled: AtomicBool,
+    damaged_packs: std::sync::Mutex<BTreeSet<PackId>>,
 }
 
 impl Progress {
@@ -46,6 +50,11 @@ impl Progress {
     /// Makes the operation and its blocking work stop soon, with [`crate::ErrorKind::Unavailable`].
     pub fn cancel(&self) {
         self.cancelled.store(true, Relaxed);
+    }
+
+    /// The packs in which the operation has found damage.
+    pub(crate) fn damaged_packs(&self) -> MutexGuard<'_, BTreeSet<PackId>> {
+        self.damaged_packs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn start(&self, total: u64) {

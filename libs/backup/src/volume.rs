@@ -169,6 +169,7 @@ impl Volume {
         if packs.is_empty() {
             return Ok(());
         }
+        self.progress().damaged_packs().extend(packs);
         let keys: Vec<String> = packs.iter().map(|pack| self.key(DAMAGE, pack)).collect();
         for key in &keys {
             self.store
@@ -176,21 +177,6 @@ impl Volume {
                 .await?;
         }
         index::update(&self.store, self.id, keys, Vec::new()).await
-    }
-
-    /// Whether a backup has its manifest and all its packs, and none of them is among `damaged`. No chunk is read.
-    pub(crate) async fn is_usable(
-        &self,
-        record: &Record,
-        listed: &[(PackId, u64)],
-        damaged: &BTreeSet<PackId>,
-    ) -> Result<bool> {
-        let read = self.read_manifest(records::manifest_of(record)?).await;
-        let Some(manifest) = unless_damaged(read)?.flatten() else {
-            return Ok(false);
-        };
-        let is_marked = manifest.live_packs().any(|(pack, _)| damaged.contains(&pack));
-        Ok(!is_marked && self.missing_packs(&manifest, listed).await?.is_empty())
     }
 
     pub(crate) async fn repairs(&self) -> Result<BTreeSet<BlobId>> {

@@ -119,6 +119,7 @@ mod list {
         CatalogueTrusted "R2" "the engine continues although a replica has a newer view than the catalogue";
         SilentReplicaConfirms "R2" "a replica is removed without a recent response from a remaining replica";
         ConfirmedWithoutDisk "R2" "a replica is removed without checking the disk of a remaining replica";
+        WriteConfirms "R2" "a write counts as the check of a remaining replica";
         RemovalStands "R2" "a pending removal is never cancelled";
         NoJointAck "R3" "writes do not wait for a replica whose addition is proposed";
         NoJointLease "R3" "reads do not need the lease of a replica whose addition is proposed";

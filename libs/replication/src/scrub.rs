@@ -5,10 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ReplicaId, ScrubRun};
 use crate::range::ByteRange;
 
-/// Maximum number of findings per scrub. The scrub is aborted at this limit. More mismatches indicate a
-/// failing disk or a replica with another volume's data, which a repair would not fix.
-pub const MAX_FINDINGS: u32 = 256;
-
 /// The catalogue's request to an engine to run a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubTask {
@@ -18,7 +14,7 @@ pub struct ScrubTask {
     pub from: u64,
     /// Number of reports recorded so far. The next report carries this number.
     pub reports: u32,
-    /// Number of findings recorded so far.
+    /// Number of findings recorded so far. Only an engine of release 0.3.0 or older needs it.
     pub found: u32,
     /// Read rate limit for each replica, in bytes per second.
     pub rate: u64,
@@ -74,7 +70,7 @@ pub struct ScrubReport {
 pub enum ScrubEnd {
     /// The whole volume was compared.
     Complete,
-    /// The scrub was aborted after [`MAX_FINDINGS`] findings.
+    /// An engine of release 0.3.0 or older gave up after 256 findings.
     #[serde(rename = "too-much")]
     TooManyMismatches,
 }

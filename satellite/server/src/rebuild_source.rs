@@ -1,14 +1,15 @@
-//! The source side of a snapshot rebuild (S6): handles requests for the digests and data of a snapshot
-//! replica.
+//! The source side of a read of a snapshot from another node (S6): handles requests for the digests and data of a
+//! snapshot replica.
 //!
 //! These functions block on disk I/O. The replica server calls them on separate threads.
 
 use std::sync::Arc;
 
+use stor_replication::checksum::Verdict;
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{DIGEST, Header, Kind, Status, flags};
-use stor_satellite_storage::pool::checked::is_damage;
+use stor_satellite_storage::pool::checked::{Sectors, is_damage};
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::store::ReplicaStore;
@@ -53,20 +54,33 @@ pub(crate) fn read_range(content: &ReplicaData, request: &Header) -> Result<Resp
     let range = request.range();
     let result = match request.kind {
         Kind::CopySkipHole => return Ok(Response::Offset(content.skip_hole(range.offset))),
-        Kind::CopyDigests => content.digests(range).map(|digests| encode(&digests)),
-        _ if request.flags & flags::DAMAGED != 0 => content.read_with_damage(range),
-        _ => content.read(range),
+        Kind::CopyDigests if request.flags & flags::VERIFIED != 0 && !content.is_confirmed(range) => {
+            return Ok(Response::Damaged);
+        }
+        Kind::CopyDigests => content
+            .digests(range)
+            .map(|digests| Response::Bytes(encode(&digests), 0)),
+        _ => content.inspect(range).map(|sectors| respond(request, sectors)),
     };
     match result {
-        Ok(bytes) if request.kind == Kind::CopyRead && content.verifies(range.offset, &bytes) => {
-            Ok(Response::Bytes(bytes, flags::VERIFIED))
-        }
-        Ok(bytes) => Ok(Response::Bytes(bytes, 0)),
+        Ok(response) => Ok(response),
         Err(error) if is_damage(&error) => Ok(Response::Damaged),
         Err(error) => {
             tracing::warn!(%error, offset = range.offset, "cannot read snapshot replica");
             Err(Status::MediaError)
         }
+    }
+}
+
+fn respond(request: &Header, Sectors { mut data, verdicts }: Sectors) -> Response {
+    if request.kind == Kind::CopyInspect {
+        data.extend(verdicts.iter().map(|verdict| *verdict as u8));
+        return Response::Bytes(data, 0);
+    }
+    match verdicts.iter().max() {
+        Some(Verdict::Verified) => Response::Bytes(data, flags::VERIFIED),
+        Some(Verdict::Damaged) if request.flags & flags::DAMAGED == 0 => Response::Damaged,
+        _ => Response::Bytes(data, 0),
     }
 }
 

@@ -19,13 +19,16 @@ use stor_backup::Throttle;
 use stor_backup::job::{Assignment, Summary, Task};
 use stor_proto::satellite::{self as proto, BackupJobState};
 use stor_replication::ids::{SnapshotId, VolumeId};
+use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::backing::Key;
 use stor_satellite_storage::pool::snapshots::SnapshotAction;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::desired::snapshots::decode_rebuild;
 use crate::desired::{Desired, ReplicaAction};
+use crate::snapshot_reader::Others;
 use crate::state_dir::Paths;
 use crate::unfinished_replica::UnfinishedReplica;
 use snapshot_source::SnapshotLocation;
@@ -48,12 +51,15 @@ struct Job {
     state: State,
     /// The replica that a restore has begun to fill.
     replica: Option<Key>,
+    /// The other replicas of the snapshot that a backup reads.
+    others: Others,
 }
 
 /// The jobs of this node.
 #[derive(Debug)]
 pub(crate) struct BackupJobs {
     paths: Paths,
+    peers: Peers,
     jobs: BTreeMap<Uuid, Job>,
     /// Jobs that have left the list and are stopping, each with the replica that it may still write to.
     stopping: Vec<(Worker, Option<Key>)>,
@@ -62,9 +68,10 @@ pub(crate) struct BackupJobs {
 }
 
 impl BackupJobs {
-    pub(crate) fn new(paths: Paths) -> Self {
+    pub(crate) fn new(paths: Paths, peers: Peers) -> Self {
         Self {
             paths,
+            peers,
             jobs: BTreeMap::new(),
             stopping: Vec::new(),
             throttles: BTreeMap::new(),
@@ -102,8 +109,16 @@ impl BackupJobs {
                         reason: String::new(),
                     },
                     replica: None,
+                    others: Others::new(&self.peers, None),
                 },
             };
+            let sources = list
+                .sources
+                .iter()
+                .find(|one| one.job == job.assignment.id.to_string());
+            if let Some(Ok(spec)) = sources.and_then(|one| one.others.clone()).map(decode_rebuild) {
+                job.others.renew(&spec);
+            }
             self.jobs.insert(job.assignment.id, job);
         }
         for job in old.into_values() {
@@ -150,7 +165,7 @@ impl BackupJobs {
                     State::Ended(outcome)
                 }
                 State::Waiting { since, reason } => {
-                    match work(&job.assignment.task, desired, stores, &self.paths) {
+                    match work((&job.assignment.task, &job.others), desired, stores, &self.paths) {
                         Ok(work) if work.volume().is_some_and(|volume| overwritten.contains(&volume)) => {
                             "another job is still writing to the volume".clone_into(reason);
                             continue;
@@ -266,6 +281,7 @@ impl Job {
                 status.is_temporary = error.is_temporary;
                 let summary = Summary {
                     found_damage: error.found_damage,
+                    findings: error.findings.clone(),
                     ..Summary::default()
                 };
                 status.summary = serde_json::to_vec(&summary).unwrap_or_default();
@@ -295,7 +311,7 @@ fn superseded(task: &Task, desired: &Desired) -> Option<JobError> {
 
 /// Finds the local data of a task. The error says what is missing.
 fn work(
-    task: &Task,
+    (task, others): (&Task, &Others),
     desired: &Desired,
     stores: &BTreeMap<String, ReplicaStore>,
     paths: &Paths,
@@ -324,6 +340,9 @@ fn work(
                 store: store(&replica.pool)?,
                 key: *key,
                 bases: bases.map(|(key, base)| (key.1.0, (*key, base.size))).collect(),
+                others: others.clone(),
+                checksums: replica.checksums,
+                unverified: Arc::default(),
             };
             Work::Backup(description.clone(), location)
         }

@@ -1,16 +1,18 @@
-//! A snapshot replica as the source of a backup.
+//! A snapshot as the source of a backup. The node's own replica of it knows what has changed.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use stor_replication::range::ByteRange;
 use stor_satellite_storage::pool::changes::ChangeMap;
-use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use uuid::Uuid;
+
+use crate::snapshot_reader::{Others, SnapshotReader};
 
 /// Where a snapshot replica is.
 #[derive(Clone, Debug)]
@@ -19,12 +21,17 @@ pub(super) struct SnapshotLocation {
     pub(super) key: SnapshotReplicaKey,
     /// The snapshot replicas of the same volume in the same pool and their sizes, by snapshot ID.
     pub(super) bases: BTreeMap<Uuid, (SnapshotReplicaKey, u64)>,
+    pub(super) others: Others,
+    /// Whether the volume has checksums.
+    pub(super) checksums: bool,
+    /// Set once any attempt has read unverified data. A later one keeps what that has uploaded.
+    pub(super) unverified: Arc<AtomicBool>,
 }
 
 /// An open snapshot replica.
 pub(super) struct SnapshotSource {
     location: SnapshotLocation,
-    file: ReplicaData,
+    reader: SnapshotReader,
     /// The change map for each base that was asked for.
     maps: Mutex<BTreeMap<Option<Uuid>, ChangeMap>>,
 }
@@ -44,12 +51,24 @@ impl SnapshotSource {
                 file.size
             ));
         }
+        let reader = SnapshotReader::new(
+            location.key,
+            Some(file),
+            location.others.clone(),
+            location.checksums,
+        );
         let maps = Mutex::default();
-        Ok(Self { location, file, maps })
+        Ok(Self {
+            location,
+            reader,
+            maps,
+        })
     }
 
     fn open_map(&self, base: Option<Uuid>) -> io::Result<ChangeMap> {
-        let SnapshotLocation { store, key, bases } = &self.location;
+        let SnapshotLocation {
+            store, key, bases, ..
+        } = &self.location;
         let Some(base) = base else {
             return store.changed_ranges(*key, None);
         };
@@ -60,7 +79,14 @@ impl SnapshotSource {
 
 impl stor_backup::Source for SnapshotSource {
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        self.file.read(ByteRange::new(offset, len as u64))
+        let (data, is_unverified) = self
+            .reader
+            .read(ByteRange::new(offset, len as u64))?
+            .into_usable()?;
+        self.location
+            .unverified
+            .fetch_or(is_unverified, Ordering::Relaxed);
+        Ok(data)
     }
 
     fn changes(&self, base: Option<Uuid>, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {

@@ -64,6 +64,7 @@ fn list(settings: &Settings, ids: &[u128], epoch: u64) -> proto::BackupJobs {
     };
     proto::BackupJobs {
         jobs: ids.iter().map(encode).collect(),
+        sources: Vec::new(),
     }
 }
 
@@ -86,7 +87,10 @@ async fn overwrite_runs_alone_and_only_with_the_engine_of_its_epoch() {
     Repository::create(&settings, Patience::Interactive)
         .await
         .unwrap();
-    let mut jobs = BackupJobs::new(StateDir::open(dir.path(), "s1").unwrap().paths().clone());
+    let mut jobs = BackupJobs::new(
+        StateDir::open(dir.path(), "s1").unwrap().paths().clone(),
+        Peers::default(),
+    );
     let states =
         |jobs: &BackupJobs| -> Vec<_> { jobs.status().iter().map(|job| (job.state(), job.epoch)).collect() };
 

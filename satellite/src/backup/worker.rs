@@ -6,11 +6,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use stor_backup::job::{Assignment, Deletion, Overwrite, Summary};
+use stor_backup::job::{Assignment, Deletion, Findings, Overwrite, Summary};
 use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository, Settings, Throttle};
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_storage::pool::backing::Key;
@@ -48,6 +49,8 @@ pub(super) struct JobError {
     pub(super) is_temporary: bool,
     /// An object in the remote is missing or corrupt.
     pub(super) found_damage: bool,
+    /// What that damage means for all backups of the volume.
+    pub(super) findings: Findings,
 }
 
 impl JobError {
@@ -57,6 +60,7 @@ impl JobError {
             is_local: true,
             is_temporary: false,
             found_damage: false,
+            findings: Findings::default(),
         }
     }
 }
@@ -72,6 +76,7 @@ impl From<stor_backup::Error> for JobError {
             is_local: matches!(error.kind(), ErrorKind::Local | ErrorKind::NoRepository),
             is_temporary: error.kind() == ErrorKind::Unavailable,
             found_damage: error.kind() == ErrorKind::Damaged,
+            findings: Findings::default(),
         }
     }
 }
@@ -88,6 +93,15 @@ pub(super) enum Work {
 }
 
 impl Work {
+    /// The backup whose packs the work reads.
+    fn source(&self) -> Option<&Description> {
+        match self {
+            Self::Restore(record, _) | Self::Verify(record) => Some(&record.description),
+            Self::Overwrite(overwrite, _) => Some(&overwrite.record.description),
+            Self::Backup(..) | Self::Delete(_) => None,
+        }
+    }
+
     /// The replica that the work writes to.
     pub(super) fn replica(&self) -> Option<Key> {
         match self {
@@ -294,14 +308,34 @@ impl Job {
         let repository = Repository::open(settings, Patience::Background)
             .await?
             .throttled(Arc::clone(&self.throttle));
+        let mut result = Box::pin(self.perform(&repository, progress)).await;
+        let findings = match &mut result {
+            Ok(summary) if matches!(self.work, Work::Verify(_)) => Some(&mut summary.findings),
+            Err(error) if error.found_damage => Some(&mut error.findings),
+            _ => None,
+        };
+        if let Some((findings, source)) = findings.zip(self.work.source()) {
+            match Box::pin(Findings::of(&repository, source, progress)).await {
+                Ok(found) => *findings = found,
+                // The result for this backup stands, and the volume's next job examines the others again.
+                Err(error) => {
+                    tracing::warn!(job = %self.id, %error, "cannot examine the volume's other backups");
+                }
+            }
+        }
+        result
+    }
+
+    async fn perform(&self, repository: &Repository, progress: &Arc<Progress>) -> Result<Summary, JobError> {
         match &self.work {
             Work::Backup(description, location) => {
-                let (location, size) = (location.clone(), description.size_bytes);
-                let source = blocking(move || SnapshotSource::open(location, size)).await?;
+                let (opened, size) = (location.clone(), description.size_bytes);
+                let source = blocking(move || SnapshotSource::open(opened, size)).await?;
                 let record = repository.backup(description, Arc::new(source), progress).await?;
-                let summary = Summary::of(&repository, &record, progress).await?;
+                let summary = Summary::of(repository, &record, progress).await?;
                 return Ok(Summary {
                     is_full: description.full,
+                    unverified: location.unverified.load(Ordering::Relaxed),
                     ..summary
                 });
             }
@@ -326,7 +360,7 @@ impl Job {
             }
             Work::Verify(record) => repository.verify(record, progress).await?,
             Work::Delete(deletion) => {
-                deletion.perform(&repository, progress).await?;
+                deletion.perform(repository, progress).await?;
             }
         }
         // These jobs upload only markers, which users would mistake for data.

@@ -22,11 +22,11 @@ pub struct DesiredSnapshotReplica {
     pub checksums: bool,
     /// The scrub for which to read the snapshot replica.
     pub verify: Option<proto::SnapshotVerification>,
-    /// The other snapshot replicas, for repairs and for confirming regions.
+    /// The other snapshot replicas, for a verification and for repairs.
     pub repair: Option<RebuildSpec>,
 }
 
-/// The parameters for rebuilding a snapshot replica.
+/// What a node needs to read the other replicas of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RebuildSpec {
     /// The snapshot's size in bytes.
@@ -35,6 +35,8 @@ pub struct RebuildSpec {
     pub sources: Vec<RebuildSource>,
     /// The token that authorizes reading from the sources.
     pub token: AttachToken,
+    /// Like [`RebuildSource::is_copy`], for this node's snapshot replica.
+    pub is_copy: bool,
 }
 
 /// A node with a snapshot replica that other nodes may read.
@@ -46,6 +48,8 @@ pub struct RebuildSource {
     pub node: String,
     /// `host:port` of its replica server.
     pub address: String,
+    /// It was rebuilt from another snapshot replica, so its agreement with that one proves nothing.
+    pub is_copy: bool,
 }
 
 /// The snapshot replica that provides a new replica's initial data.
@@ -88,16 +92,19 @@ pub(super) fn decode(
     Ok((key, snapshot_replica))
 }
 
-fn decode_rebuild(from: proto::SnapshotRebuild) -> Result<RebuildSpec, RowError> {
+/// Decodes the sources of a snapshot.
+pub(crate) fn decode_rebuild(from: proto::SnapshotRebuild) -> Result<RebuildSpec, RowError> {
     let source = |source: proto::RebuildSource| RebuildSource {
         replica: ReplicaId(source.replica),
         node: source.node,
         address: source.address,
+        is_copy: source.is_copy,
     };
     Ok(RebuildSpec {
         size: volume_row::size(from.size_bytes)?,
         sources: from.sources.into_iter().map(source).collect(),
         token: AttachToken::new(from.attach_token),
+        is_copy: from.is_copy,
     })
 }
 

@@ -10,7 +10,6 @@
 //! No progress is stored on disk. An attempt starts from the data that the previous attempt left under the
 //! temporary name. That data is deleted first only if a flush failed.
 
-pub(crate) mod client;
 mod sources;
 mod target;
 
@@ -29,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::desired::Desired;
 use crate::desired::snapshots::RebuildSpec;
-use client::SourceClient;
+use crate::snapshot_reader::{Others, SnapshotReader};
 use sources::Sources;
 use target::RebuildTarget;
 
@@ -64,6 +63,7 @@ enum State {
     Running {
         pool: String,
         shared: Arc<Shared>,
+        others: Others,
         /// The retry delay to apply if this attempt fails.
         retry_delay: Duration,
     },
@@ -106,20 +106,16 @@ impl SnapshotRebuilder {
     /// `stores` holds the open pools. Returns whether there is a change to report.
     pub fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
         let mut changed = self.collect_finished();
-        let is_desired = |key: &SnapshotReplicaKey| {
-            desired
-                .snapshot_replicas
-                .get(key)
-                .is_some_and(|replica| replica.rebuild.is_some())
-        };
+        let spec_of = |key: &SnapshotReplicaKey| desired.snapshot_replicas.get(key)?.rebuild.as_ref();
         self.rebuilds.retain(|key, state| match state {
-            State::Running { shared, .. } => {
-                if !is_desired(key) {
-                    shared.stop.store(true, Ordering::Relaxed);
+            State::Running { shared, others, .. } => {
+                match spec_of(key) {
+                    Some(spec) => others.renew(spec),
+                    None => shared.stop.store(true, Ordering::Relaxed),
                 }
                 true
             }
-            State::Failed { .. } | State::Done => is_desired(key),
+            State::Failed { .. } | State::Done => spec_of(key).is_some(),
         });
         for (pool, store) in stores {
             let busy = |state: &State| matches!(state, State::Running { pool: running_pool, .. } if running_pool == pool);
@@ -158,12 +154,13 @@ impl SnapshotRebuilder {
 
     fn start(&mut self, key: SnapshotReplicaKey, pool: &str, mut target: RebuildTarget, spec: &RebuildSpec) {
         let shared = Arc::new(Shared::default());
-        let (thread_shared, spec, tainted) = (Arc::clone(&shared), spec.clone(), target.is_tainted());
-        let peers = self.peers.clone();
+        let (thread_shared, size, tainted) = (Arc::clone(&shared), spec.size, target.is_tainted());
+        let others = Others::new(&self.peers, Some(spec));
+        let source = Sources::new(SnapshotReader::new(key, None, others.clone(), target.checksums));
         let spawned = std::thread::Builder::new()
             .name("recopy".to_owned())
             .spawn(move || {
-                let outcome = run(&peers, key, &mut target, &spec, &thread_shared);
+                let outcome = run(source, &mut target, size, &thread_shared);
                 thread_shared
                     .tainted
                     .store(target.is_tainted(), Ordering::Relaxed);
@@ -178,6 +175,7 @@ impl SnapshotRebuilder {
             Ok(_) => State::Running {
                 pool: pool.to_owned(),
                 shared,
+                others,
                 retry_delay,
             },
             Err(error) => State::failed(
@@ -276,56 +274,10 @@ fn bases(desired: &Desired, pool: &str, (volume, snapshot, _): SnapshotReplicaKe
     nearest.map(|key| Base::Snapshot(*key)).chain(heads).collect()
 }
 
-/// Runs one rebuild attempt, trying each source in turn. Returns the number of bytes that differed from the
-/// source.
-fn run(
-    peers: &Peers,
-    key: SnapshotReplicaKey,
-    target: &mut RebuildTarget,
-    spec: &RebuildSpec,
-    shared: &Shared,
-) -> Result<u64, String> {
+/// Runs one rebuild attempt. Returns the number of bytes that differed from the source.
+fn run(mut source: Sources, target: &mut RebuildTarget, size: u64, shared: &Shared) -> Result<u64, String> {
     target.begin()?;
-    let mut errors = Vec::new();
-    for node in &spec.sources {
-        let connect = |node| SourceClient::open(peers, node, key, spec.token.bytes());
-        let others = || {
-            spec.sources
-                .iter()
-                .filter(|other| *other != node)
-                .map(connect)
-                .collect()
-        };
-        match connect(node)
-            .and_then(|source| rebuild_from(Sources::new(source, &others), target, spec, shared))
-        {
-            Ok(bytes) => return Ok(bytes),
-            Err(error) => errors.push(format!("source {}: {error}", node.address)),
-        }
-        if shared.stop.load(Ordering::Relaxed) {
-            return Err("the rebuild was cancelled".to_owned());
-        }
-    }
-    if errors.is_empty() {
-        return Err("no node with a replica of the snapshot is reachable".to_owned());
-    }
-    Err(errors.join("; "))
-}
-
-fn rebuild_from(
-    mut source: Sources<'_>,
-    target: &mut RebuildTarget,
-    spec: &RebuildSpec,
-    shared: &Shared,
-) -> Result<u64, String> {
-    if source.main.size() < spec.size {
-        return Err(format!(
-            "the source replica has only {} bytes, but the snapshot has {}",
-            source.main.size(),
-            spec.size
-        ));
-    }
-    let mut rebuild = SnapshotRebuild::new(spec.size, MAX_REQUEST_BYTES);
+    let mut rebuild = SnapshotRebuild::new(size, MAX_REQUEST_BYTES);
     while !rebuild.is_done() {
         if shared.stop.load(Ordering::Relaxed) {
             return Err("the rebuild was cancelled".to_owned());
@@ -333,8 +285,8 @@ fn rebuild_from(
         rebuild
             .step(&mut source, target)
             .map_err(|error| error.to_string())?;
-        for offset in std::mem::take(&mut source.lost) {
-            target.mark_damaged(offset).map_err(|error| error.to_string())?;
+        for (offset, gap) in std::mem::take(&mut source.gaps) {
+            target.mark(offset, gap).map_err(|error| error.to_string())?;
         }
         shared.compared.store(rebuild.compared(), Ordering::Relaxed);
     }

@@ -1,98 +1,66 @@
-//! The source of a snapshot rebuild: one snapshot replica, and the others for its damaged sectors.
+//! The source of a snapshot rebuild: the reader of snapshots, with a record of what it could not verify.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use stor_replication::range::{ByteRange, SECTOR};
+use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Source, UNIT};
 use stor_satellite_storage::pool::data::digest;
 
-use super::client::SourceClient;
-
-/// A connection, or the reason why there is none.
-type Connection = Result<SourceClient, String>;
+use crate::snapshot_reader::{Gap, SnapshotReader};
 
 /// The snapshot replicas that one attempt reads.
-pub(super) struct Sources<'a> {
-    pub(super) main: SourceClient,
-    connect_others: &'a dyn Fn() -> Vec<Connection>,
-    others: Option<Vec<Connection>>,
-    /// The offsets of the sectors that are damaged on every source, and were passed on as they are.
-    pub(super) lost: BTreeSet<u64>,
+pub(super) struct Sources {
+    reader: SnapshotReader,
+    /// The offset and the data of the range that was read for its digests. Its differing blocks are asked for next.
+    last: (u64, Vec<u8>),
+    /// The sectors that were passed on although they are not known to be right.
+    pub(super) gaps: BTreeMap<u64, Gap>,
 }
 
-impl<'a> Sources<'a> {
-    /// `connect_others` is called at the first damaged sector.
-    pub(super) fn new(main: SourceClient, connect_others: &'a dyn Fn() -> Vec<Connection>) -> Self {
+impl Sources {
+    pub(super) fn new(reader: SnapshotReader) -> Self {
         Self {
-            main,
-            connect_others,
-            others: None,
-            lost: BTreeSet::new(),
+            reader,
+            last: (0, Vec::new()),
+            gaps: BTreeMap::new(),
         }
     }
 
-    //= docs/dev/replication.md#K8
-    fn read_elsewhere(&mut self, sector: ByteRange) -> Result<Vec<u8>, String> {
-        let (mut unverified, mut failure) = (None, None);
-        for other in self.others.get_or_insert_with(self.connect_others) {
-            match other
-                .as_mut()
-                .map_err(|error| error.clone())
-                .and_then(|other| other.read(sector))
-            {
-                Ok(Some((data, true))) => return Ok(data),
-                Ok(Some((data, false))) => unverified = Some(data),
-                Ok(None) => {}
-                Err(error) => (failure, *other) = (Some(error.clone()), Err(error)),
-            }
-        }
-        match (unverified, failure) {
-            (Some(data), _) => Ok(data),
-            // The source that does not respond may have the sector.
-            (None, Some(error)) => Err(format!(
-                "offset {} is damaged, and another source failed: {error}",
-                sector.offset
-            )),
-            (None, None) => {
-                self.lost.insert(sector.offset);
-                self.main.read_with_damage(sector)
-            }
-        }
+    fn remembered(&self, range: ByteRange) -> Option<&[u8]> {
+        let start = usize::try_from(range.offset.checked_sub(self.last.0)?).ok()?;
+        self.last.1.get(start..start + usize::try_from(range.len).ok()?)
     }
 }
 
-impl Source for Sources<'_> {
+impl Source for Sources {
     type Data = Vec<u8>;
     type Error = String;
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, String> {
-        match self.main.digests(range)? {
-            Some(digests) => Ok(digests),
-            None => Ok(self
-                .read(range)?
-                .chunks(usize::try_from(UNIT).unwrap_or(usize::MAX))
-                .map(digest)
-                .collect()),
+        if let Some(digests) = self.reader.digests(range).map_err(|error| error.to_string())? {
+            return Ok(digests);
         }
+        self.last = (range.offset, self.read(range)?);
+        let unit = usize::try_from(UNIT).unwrap_or(usize::MAX);
+        Ok(self.last.1.chunks(unit).map(digest).collect())
     }
 
     fn skip_hole(&mut self, offset: u64) -> Result<u64, String> {
-        self.main.skip_hole(offset)
+        Ok(self.reader.skip_hole(offset))
     }
 
     fn read(&mut self, range: ByteRange) -> Result<Vec<u8>, String> {
-        self.lost
-            .extract_if(range.offset..range.end(), |_| true)
-            .for_each(drop);
-        if let Some((data, _)) = self.main.read(range)? {
-            return Ok(data);
+        if let Some(data) = self.remembered(range) {
+            return Ok(data.to_vec());
         }
-        if range.len <= SECTOR {
-            return self.read_elsewhere(range);
+        let content = self.reader.read(range).map_err(|error| error.to_string())?;
+        // The source that does not respond may have the sector.
+        if let (Some((offset, _)), Some(failure)) = (content.first_bad(), &content.failure) {
+            return Err(format!(
+                "offset {offset} is damaged, and another source failed: {failure}"
+            ));
         }
-        let half = (range.len / 2).next_multiple_of(SECTOR);
-        let mut data = self.read(ByteRange::new(range.offset, half))?;
-        data.extend(self.read(ByteRange::new(range.offset + half, range.len - half))?);
-        Ok(data)
+        self.gaps.extend(content.gaps);
+        Ok(content.data)
     }
 }

@@ -12,6 +12,8 @@ use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::staged::{Base, Staged};
 use stor_satellite_storage::pool::store::ReplicaStore;
 
+use crate::snapshot_reader::Gap;
+
 const NOT_STARTED: &str = "the rebuild has not been started";
 
 /// A snapshot replica that is being rebuilt.
@@ -24,7 +26,7 @@ pub(super) struct RebuildTarget {
     staged: Option<Staged>,
     /// A flush failed. The data reads back as written, but may exist only in memory.
     tainted: bool,
-    checksums: bool,
+    pub(super) checksums: bool,
 }
 
 impl RebuildTarget {
@@ -70,8 +72,13 @@ impl RebuildTarget {
         Ok(())
     }
 
-    /// Records that a sector was copied although it is damaged.
-    pub(super) fn mark_damaged(&self, offset: u64) -> io::Result<()> {
+    /// Records that a sector was copied although it is not known to be right, so that the table does not vouch for it.
+    pub(super) fn mark(&self, offset: u64, gap: Gap) -> io::Result<()> {
+        if gap == Gap::Unverified {
+            self.store
+                .findings(self.key, |findings| findings.unconfirmed = true);
+            return self.content()?.mark_unverified(offset);
+        }
         if self.content()?.mark_damaged(offset)? {
             self.store.note_damage(self.key, offset, true);
         }

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use stor_attach_token::{AttachToken, Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
 use stor_pki::CertificateAuthority;
+use stor_replication::checksum::Verdict;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Target as _};
@@ -104,7 +105,9 @@ impl SourceNode {
                     replica: ReplicaId(0),
                     node: "s1".to_owned(),
                     address: self.server.address().to_string(),
+                    is_copy: false,
                 }],
+                is_copy: true,
                 token: self.token(snapshot),
             }),
         }
@@ -337,4 +340,21 @@ async fn rebuild_takes_damaged_sectors_from_another_source_and_marks_those_that_
             "{offset}"
         );
     }
+}
+
+#[tokio::test]
+async fn rebuild_does_not_vouch_for_data_that_its_source_cannot_verify() {
+    let source = SourceNode::new(&[(1, &content(1))]);
+    let target_pool = tempfile::tempdir_in("/var/tmp").unwrap();
+    let pools = stores(target_pool.path());
+    let mut rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA).unwrap());
+    run_until_idle(
+        &mut rebuilder,
+        &desired(vec![(key(1, 7), source.desired_rebuild(1))]),
+        &pools,
+    );
+    let rebuilt = pools["sp01"].open_snapshot(key(1, 7)).unwrap();
+    let sectors = rebuilt.inspect(ByteRange::new(0, SIZE as u64)).unwrap();
+    assert!(sectors.data == content(1));
+    assert_eq!(sectors.verdicts, [Verdict::Unverified; SIZE / 4096]);
 }

@@ -94,6 +94,32 @@ fn damage_is_shown_until_the_backup_is_repaired_or_deleted() -> anyhow::Result<(
 }
 
 #[test]
+fn damage_that_one_job_finds_reaches_every_backup_that_needs_the_data() -> anyhow::Result<()> {
+    with_volume(|cluster, target| {
+        for name in ["db@a", "db@b", "db@c"] {
+            back_up(cluster, name)?;
+        }
+        let mut packs = files_below(&target.path())?;
+        packs.retain(|path| path.metadata().is_ok_and(|file| file.len() > MIB));
+        crate::snapshots::damage::flip(&packs[0], MIB / 2)?;
+        refused(cluster, "backup verify db@a", "damaged")?;
+        storctl(cluster, "backup delete db@a --yes")?;
+        let shown = || {
+            anyhow::Ok((
+                storctl(cluster, "backup list")?.matches("damaged").count(),
+                storctl(cluster, "status -o json")?.contains("BACKUP_DAMAGED"),
+                storctl(cluster, "volume list --no-backup-within 1h -o name")?.contains("db"),
+            ))
+        };
+        ensure!(shown()? == (2, true, true), "{:?}", shown());
+
+        back_up(cluster, "db@d")?;
+        ensure!(shown()? == (0, false, false), "{:?}", shown());
+        storctl(cluster, "backup verify db@b").map(drop)
+    })
+}
+
+#[test]
 fn another_repository_at_the_location_of_a_remote_is_refused() -> anyhow::Result<()> {
     with_volume(|cluster, target| {
         fs::remove_dir_all(target.path())?;

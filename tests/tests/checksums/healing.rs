@@ -1,13 +1,11 @@
 //! Damage for which a good copy exists, in replicas and in snapshots.
 
-use std::fs;
-
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use stor_tests::cluster::{CLIENT, Cluster, POOL};
 use stor_tests::volume::Volume;
 use stor_tests::{process, wait};
 
-use super::{BOTH, SIZE, SLOTS, flip, read, storctl, wait_clean, wait_reported, with_damage};
+use super::{BOTH, SIZE, SLOTS, flip, read, snapshot_file, storctl, wait_clean, wait_reported, with_damage};
 
 #[test]
 fn damage_on_both_replicas_is_healed_after_an_engine_crash() -> anyhow::Result<()> {
@@ -120,17 +118,7 @@ fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Res
         let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
         volume.fill_and_detach(SLOTS)?;
         storctl(cluster, "snapshot create db1@a", 0)?;
-        let id = cluster.run(cluster.client().snapshot("db1", "a"))?.id;
-        let file = |node| {
-            let entries = fs::read_dir(volume.files(node)?.0.with_file_name(""))?;
-            entries
-                .flatten()
-                .map(|entry| entry.path())
-                .find(|path| {
-                    path.to_string_lossy().contains(&id) && path.extension().is_some_and(|one| one == "data")
-                })
-                .context("the snapshot has no data file")
-        };
+        let file = |node| snapshot_file(cluster, "db1", "a", node);
         let (first, second) = (file("s1")?, file("s2")?);
         flip(&first, 9)?;
         ensure!(storctl(cluster, "volume scrub db1 --wait", 0)?.contains("1 snapshot replica repaired"));

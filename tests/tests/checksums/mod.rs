@@ -6,13 +6,15 @@ mod conversion;
 mod healing;
 mod load;
 mod lost;
+mod snapshots;
 mod table;
+mod verdicts;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::volume::Volume;
 use stor_tests::{maps, wait};
@@ -55,6 +57,18 @@ fn flip(path: &Path, sector: u64) -> anyhow::Result<()> {
     let mut bytes = read(path, sector)?;
     bytes[1000] ^= 0x10;
     write(path, sector, &bytes)
+}
+
+/// The data file of a snapshot on a node.
+fn snapshot_file(cluster: &Cluster, volume: &str, name: &str, node: &str) -> anyhow::Result<PathBuf> {
+    let id = cluster.run(cluster.client().snapshot(volume, name))?.id;
+    let entries = fs::read_dir(Volume::of(cluster, volume).files(node)?.0.with_file_name(""))?;
+    let mut paths = entries.flatten().map(|entry| entry.path());
+    paths
+        .find(|path| {
+            path.to_string_lossy().contains(&id) && path.extension().is_some_and(|one| one == "data")
+        })
+        .context("the snapshot has no data file")
 }
 
 /// Waits until no region is dirty, so that the tables are stored and the next engine copies nothing.

@@ -88,3 +88,20 @@ fn cancelled_restore_blocks_attaching_until_it_is_rolled_back_or_repeated() -> a
         Ok(())
     })
 }
+
+#[test]
+fn restore_whose_snapshot_fails_advises_no_rollback_to_it() -> anyhow::Result<()> {
+    with_one(|site| {
+        Volume::create_with(site, "db1", 8 * MIB, &["s1", "s2"], |request| {
+            request.min_in_sync = Some(2);
+        })?;
+        site.ok("backup create db1@good")?;
+        site.kill(&["s1"])?;
+        let (status, _, error) = site.storctl(&RESTORE.split(' ').collect::<Vec<_>>())?;
+        ensure!(
+            status != 0 && error.contains("nothing was written") && !error.contains("rollback"),
+            "{error}"
+        );
+        site.start_again(&["s1"])
+    })
+}

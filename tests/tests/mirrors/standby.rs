@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, ensure};
+use stor_api::objects::MirrorState;
 use stor_tests::cluster::CLIENT;
 use stor_tests::volume::Volume;
 use stor_tests::{http, wait};
@@ -97,5 +98,27 @@ fn drill_during_an_update_is_complete_and_a_deleted_mirror_can_return() -> anyho
         fill(source, 1, 4)?;
         b.wait_applied("db1", &a.run_schedule("db1")?)?;
         b.check("db1", a.digest("db1")?)
+    })
+}
+
+#[test]
+fn standby_that_cannot_grow_is_reported_at_once() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        mirrored(a, b, 1)?;
+        b.wait_state("db1", MirrorState::Standby)?;
+        let sizes = b.run(b.client().pools())?;
+        let capacity = sizes.iter().map(|pool| pool.capacity_bytes).max().unwrap_or(0);
+        for node in ["s1", "s2", "s3"] {
+            b.ok(&format!("pool set sp01 --node {node} --overprovision 1"))?;
+            a.ok(&format!("pool set sp01 --node {node} --overprovision 4"))?;
+        }
+        a.ok(&format!("volume resize db1 {}Gi", (capacity >> 30) + 1))?;
+        a.run_schedule("db1")?;
+        let check = b.wait_check("MIRROR_FAILING")?;
+        ensure!(check.message.contains("cannot grow"), "{check:?}");
+        for node in ["s1", "s2", "s3"] {
+            b.ok(&format!("pool set sp01 --node {node} --overprovision 4"))?;
+        }
+        b.wait_healthy()
     })
 }

@@ -190,7 +190,11 @@ fn rebuild_finishes_without_a_good_copy_and_keeps_the_sector_damaged() -> anyhow
         wait::until(wait::LONG, "the snapshot replica is rebuilt", || {
             Ok(second.exists())
         })?;
-        wait_for_snapshot_replicas(cluster, "db1", "s", &NODES)?;
+        wait::until(
+            wait::LONG,
+            "both snapshot replicas are known to be damaged",
+            || Ok(cluster.run(cluster.client().snapshot("db1", "s"))?.reason == "damaged on s1 and s2"),
+        )?;
         storctl(cluster, "volume create db2 --from-snapshot db1@s")?;
         fixture.check("db2", Some(MIB))?;
 
@@ -227,7 +231,7 @@ fn damage_that_a_reader_finds_in_a_snapshot_is_repaired_in_its_volume_too() -> a
 }
 
 #[test]
-fn scrub_confirms_a_snapshot_or_says_that_it_cannot() -> anyhow::Result<()> {
+fn scrub_confirms_a_snapshot_whose_replicas_agree() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         cluster.expect_damage()?;
         let (volume, content) = (Volume::create(cluster, "db1", 128 * MIB, &NODES)?, noise(1, SIZE));
@@ -257,10 +261,7 @@ fn scrub_confirms_a_snapshot_or_says_that_it_cannot() -> anyhow::Result<()> {
         create_snapshot(cluster, "db2", "s")?;
         storctl(cluster, "volume set db2 --checksums on --wait")?;
         let summary = storctl(cluster, "volume scrub db2 --wait")?;
-        ensure!(
-            summary.contains("2 snapshot replicas not fully verified"),
-            "{summary}"
-        );
+        ensure!(!summary.contains("not fully verified"), "{summary}");
         Ok(())
     })
 }

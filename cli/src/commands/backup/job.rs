@@ -9,8 +9,8 @@ use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState};
 use super::render;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::confirm;
 use crate::output::progress::Progress;
+use crate::output::{self, confirm, note};
 use crate::wait::{Backoff, through_outage};
 
 /// Waits for jobs, and knows which one an interruption leaves running.
@@ -60,11 +60,23 @@ impl Follower {
         }
         self.unfinished.set(None);
         if job.state == BackupJobState::Done {
+            warn_of_unverified(&job);
             return Ok(job);
         }
         let help = recovery(&job).unwrap_or_default();
         let failure = Failure::failed(format!("{operation} failed"));
         Err(failure.detail(job.reason.unwrap_or_default()).help(help))
+    }
+}
+
+/// Warns if a finished backup has data that nothing could verify.
+fn warn_of_unverified(job: &BackupJob) {
+    if job.unverified {
+        note(&format!(
+            "warning: the {} has {}",
+            render::operation(job),
+            output::UNVERIFIED_DATA
+        ));
     }
 }
 

@@ -168,6 +168,14 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
         .optional("Schedule", or_empty(job.schedule.as_ref()))
         .field("State", state(job))
         .optional("Reason", or_empty(job.reason.as_ref()))
+        .optional(
+            "Warning",
+            if job.unverified {
+                crate::output::UNVERIFIED_DATA
+            } else {
+                ""
+            },
+        )
         .optional("Progress", &progress(job))
         .optional("Nodes", &job.nodes.join(", "));
     if job.kind == BackupJobKind::Backup {

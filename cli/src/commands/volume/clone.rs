@@ -10,7 +10,7 @@ use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::Existing;
-use crate::output::Done;
+use crate::output::{Done, note};
 use crate::wait::{self, PollResult};
 
 pub(super) async fn clone(
@@ -39,9 +39,27 @@ pub(super) async fn clone(
     }
     let operation = format!("creation of volume {}", spec.name);
     let volume = wait::until(context, &operation, || poll_clone(context, source, &spec.name)).await?;
+    warn_of_loss(context, &spec.name).await?;
     context.out.created(existing, &volume, |volume| {
         created_from_message(volume, source, true)
     })
+}
+
+/// Warns if a new volume has sectors that its source had lost.
+pub(super) async fn warn_of_loss(context: &Context, name: &str) -> Result<(), Failure> {
+    if !context
+        .client
+        .volume_details(name)
+        .await?
+        .checksums
+        .lost_offsets
+        .is_empty()
+    {
+        note(&format!(
+            "warning: volume {name} has lost sectors, as its source does; list them with `storctl volume describe {name}`"
+        ));
+    }
+    Ok(())
 }
 
 async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollResult<Volume>, Failure> {

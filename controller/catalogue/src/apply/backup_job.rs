@@ -10,7 +10,7 @@ use super::backup_request::subjects;
 use super::{Apply, ApplyError, ApplyResult, Severity, json};
 use crate::backup::{self, Job};
 use crate::command::{JobEnd, JobResult};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS};
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS, VERDICTS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
@@ -99,21 +99,23 @@ impl Apply<'_> {
 
     /// Records the damage that a job has found, or forgets that of a backup that is now intact or deleted.
     async fn update_backup_damage(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<()> {
+        if self.feature_version >= VERDICTS {
+            for backup in &end.cleared {
+                self.clear_backup_damage(&job.remote, Some(backup)).await?;
+            }
+            for (backup, snapshot) in &end.damaged {
+                let reason = format!("backup {backup} needs data that is missing or corrupt");
+                self.set_backup_damage(job, (backup, *snapshot), &reason).await?;
+            }
+        }
         match (&job.task, &end.result.error) {
             (Task::Verify(_) | Task::Restore { .. } | Task::Overwrite(_), Some(reason))
                 if end.found_damage =>
             {
-                let Some(source) = job.task.description() else {
-                    return Ok(());
-                };
-                sqlx::query(sql::SET_BACKUP_DAMAGE)
-                    .bind(&job.remote)
-                    .bind(json(&job.backup)?)
-                    .bind(source.volume_id.to_string())
-                    .bind(source.snapshot_id.to_string())
-                    .bind(reason)
-                    .execute(&mut *self.conn)
-                    .await?;
+                if let Some(source) = job.task.description() {
+                    self.set_backup_damage(job, (&job.backup, source.snapshot_id), reason)
+                        .await?;
+                }
             }
             (
                 Task::Verify(_)
@@ -132,13 +134,31 @@ impl Apply<'_> {
         Ok(())
     }
 
+    /// Records the damage of a backup of the job's volume, which has the given snapshot ID.
+    async fn set_backup_damage(
+        &mut self,
+        job: &Job,
+        (backup, snapshot): (&BackupName, Uuid),
+        reason: &str,
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::damage::SET_BACKUP_DAMAGE)
+            .bind(&job.remote)
+            .bind(json(backup)?)
+            .bind(subjects(&job.task).0.to_string())
+            .bind(snapshot.to_string())
+            .bind(reason)
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+
     /// Forgets the damage of one backup, or of all backups in the remote.
     pub(super) async fn clear_backup_damage(
         &mut self,
         remote: &str,
         backup: Option<&BackupName>,
     ) -> ApplyResult<()> {
-        let query = sqlx::query(sql::CLEAR_BACKUP_DAMAGE).bind(remote);
+        let query = sqlx::query(sql::damage::CLEAR_BACKUP_DAMAGE).bind(remote);
         query
             .bind(backup.map(json).transpose()?)
             .execute(&mut *self.conn)
@@ -187,7 +207,7 @@ impl Apply<'_> {
                 self.update_schedule_checks(job, result).await?;
             }
             if let Some(task) = job.overwrite() {
-                self.end_overwrite(task, result.error.is_none()).await?;
+                self.end_overwrite(job, task, result.error.is_none()).await?;
             }
             Box::pin(self.update_mirror(job, result)).await?;
             self.update_schedule(job, result).await
@@ -234,6 +254,7 @@ impl Apply<'_> {
             downloaded_bytes: result
                 .downloaded_bytes
                 .filter(|_| self.feature_version >= MIRRORS),
+            unverified: result.unverified && self.feature_version >= VERDICTS,
             ..result.clone()
         };
         sqlx::query(sql::END_BACKUP_JOB)
@@ -249,7 +270,7 @@ impl Apply<'_> {
         if let Some(node) = &job.node {
             self.touch(node).await?;
         }
-        if result.error.is_none() && self.is_routine_job(job).await? {
+        if result.error.is_none() && !stored.unverified && self.is_routine_job(job).await? {
             return Ok(());
         }
         let (name, remote) = (&job.backup, &job.remote);
@@ -265,6 +286,13 @@ impl Apply<'_> {
             Task::Delete(_) => ("backup-deleted", "deleted"),
         };
         let (severity, kind, message) = match &result.error {
+            None if stored.unverified => (
+                Severity::Warning,
+                kind,
+                format!(
+                    "Backup {name} in remote {remote} was {verb}, with data that no checksum could verify."
+                ),
+            ),
             None => (
                 Severity::Info,
                 kind,

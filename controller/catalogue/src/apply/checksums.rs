@@ -104,10 +104,13 @@ impl Apply<'_> {
         damage
             .replicas
             .retain(|replica, _| volume.row.replicas.contains_key(replica));
+        damage
+            .unchecked
+            .retain(|replica| volume.row.replicas.contains_key(replica));
         if damage == volume.damage {
             return Ok(());
         }
-        sqlx::query(sql::SET_DAMAGE)
+        sqlx::query(sql::damage::SET_DAMAGE)
             .bind(json(&damage)?)
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)

@@ -12,6 +12,7 @@ use super::restore_in_place::wrong_state;
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::backup::Job;
 use crate::command::{AdvanceMirrors, JobResult, MirrorStep};
+use crate::feature_version::VERDICTS;
 use crate::load;
 use crate::mirror::{self, Mirror, Point};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
@@ -147,8 +148,11 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Queues the backup that carries the marker. A retry uses the same snapshot, because its record may exist.
+    /// Queues the backup that carries the marker. A retry uses the same snapshot, because its record may exist. It
+    /// takes a new one if a lost sector has kept that from being backed up, and the volume has been repaired since.
     async fn announce(&mut self, mut mirror: Mirror, volume: &Volume, id: Uuid) -> ApplyResult<()> {
+        let may_be_repaired =
+            self.feature_version >= VERDICTS && mirror.handover().is_none() && volume.damage.lost.is_empty();
         if let Some(lost) = mirror.handover().cloned() {
             (mirror.lineage.marker, mirror.marker_group) = (lost.lineage.marker, lost.group);
             mirror.marker_snapshot = mirror.applied.take().map(|point| point.snapshot);
@@ -156,7 +160,7 @@ impl Apply<'_> {
         let mut source = mirror.marker_snapshot.unwrap_or(SnapshotId(id));
         if !snapshot::snapshot(self.conn, source)
             .await?
-            .is_some_and(|one| one.is_live())
+            .is_some_and(|one| one.is_live() && !(may_be_repaired && one.loss().is_some()))
         {
             let prefix = match mirror.lineage.marker {
                 Some(Marker::Demoted { .. }) => "final",

@@ -18,7 +18,7 @@ mod cordon;
 mod deferred_delete;
 mod engine_rollout;
 mod enrollment;
-mod inherited_mismatch;
+mod inherited_damage;
 mod last_backup;
 mod login;
 mod mirror;

@@ -83,7 +83,7 @@ impl Apply<'_> {
     }
 
     async fn store_pool_errors(&mut self, name: &str, node: &str, totals: &PoolErrors) -> ApplyResult {
-        sqlx::query(sql::SET_POOL_ERRORS)
+        sqlx::query(sql::damage::SET_POOL_ERRORS)
             .bind(json(totals)?)
             .bind(name)
             .bind(node)

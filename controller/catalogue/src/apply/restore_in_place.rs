@@ -15,8 +15,9 @@ use super::replica::ensure_available;
 use super::target::ensure_not_exported;
 use super::volume::ensure_unused;
 use super::{Apply, ApplyError, ApplyResult, Severity, json};
-use crate::backup;
+use crate::backup::{self, Job};
 use crate::command::{InPlace, NewSnapshot, Purpose};
+use crate::feature_version::VERDICTS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::row::{RestoreState, Volume};
 use crate::sql::mirrors as sql;
@@ -196,7 +197,12 @@ impl Apply<'_> {
         self.set_restore_state(volume.row.volume, Some(&state)).await
     }
 
-    pub(super) async fn end_overwrite(&mut self, task: &Overwrite, succeeded: bool) -> ApplyResult<()> {
+    pub(super) async fn end_overwrite(
+        &mut self,
+        job: &Job,
+        task: &Overwrite,
+        succeeded: bool,
+    ) -> ApplyResult<()> {
         let id = VolumeId(task.target);
         let state = crate::load::volume(self.conn, id)
             .await?
@@ -208,6 +214,17 @@ impl Apply<'_> {
         let remaining = state
             .filter(|state| !succeeded && state.has_written)
             .map(|state| RestoreState { job: None, ..*state });
+        if !succeeded && remaining.is_none() && self.feature_version >= VERDICTS {
+            // The volume is unchanged and the snapshot may have failed, so the job must not point to it.
+            let task = Task::Overwrite(Box::new(Overwrite {
+                previous: None,
+                ..task.clone()
+            }));
+            let query = sqlx::query(crate::sql::ASSIGN_BACKUP_JOB)
+                .bind(&job.node)
+                .bind(json(&task)?);
+            query.bind(job.id.to_string()).execute(&mut *self.conn).await?;
+        }
         self.set_restore_state(id, remaining.as_ref()).await
     }
 

@@ -135,7 +135,8 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.replace_all(volume, rollback, snapshot, &planned).await?;
-        self.pass_mismatches_to_volume(snapshot, rollback.volume).await?;
+        self.pass_damage_to_volume(snapshot, rollback.volume, snapshot.loss())
+            .await?;
         let message = format!(
             "Volume {name} is being rolled back to snapshot {}.",
             snapshot.full_name()
@@ -168,7 +169,8 @@ impl Apply<'_> {
             .bind(id.to_string())
             .execute(&mut *self.conn)
             .await?;
-        self.insert_planned(id, snapshot, planned).await?;
+        self.insert_planned(id, snapshot, planned, &rollback.check)
+            .await?;
         for plan in planned {
             if let Some(old) = plan.replaces {
                 self.set_replaces(id, plan.replica, old).await?;

@@ -326,7 +326,7 @@ impl Apply<'_> {
         }
         let series = schedule::series_of(self.conn, after).await?;
         for snapshot in &series {
-            if expired.contains(&snapshot.id) && snapshot.is_superseded(&series) {
+            if expired.contains(&snapshot.id) && snapshot.successor(&series).is_some() {
                 // A snapshot that is in use is pruned after the next run.
                 self.delete_snapshot_if_unused(snapshot.id).await?;
             }

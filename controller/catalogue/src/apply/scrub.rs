@@ -9,12 +9,15 @@ use super::view_change::view_rejected;
 use super::{Apply, ApplyResult, Severity};
 use crate::checksums::ChecksumPhase;
 use crate::command::StartScrub;
-use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES};
+use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES, VERDICTS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::scrub::{Scrub, ScrubPhase, format_extents};
 use crate::sql;
+
+/// Maximum number of findings of one scrub that get an event. A failing disk must not displace all other events.
+const MAX_LISTED_FINDINGS: usize = 256;
 
 impl Apply<'_> {
     /// Starts a scrub. A running scrub continues with the new rate and repair mode. A new preferred replica
@@ -213,7 +216,12 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.record_scrub_damage(volume, report).await?;
-        for finding in &report.findings {
+        let room = if self.feature_version >= VERDICTS {
+            MAX_LISTED_FINDINGS.saturating_sub(scrub.found as usize)
+        } else {
+            usize::MAX
+        };
+        for finding in report.findings.iter().take(room) {
             let kind = if finding.mismatched.is_empty() {
                 "scrub-unreadable"
             } else {
@@ -222,7 +230,7 @@ impl Apply<'_> {
             let message = describe_finding(volume, finding, repairs(finding), scrub.repair);
             self.event(Severity::Warning, kind, &object, &message).await?;
         }
-        if report.unrepaired > 0 && scrub.repair {
+        if report.unrepaired > 0 && scrub.repair && room > 0 {
             let message = format!(
                 "The scrub of volume {} could not repair {}.",
                 volume.name,
@@ -246,14 +254,25 @@ impl Apply<'_> {
     }
 
     async fn record_scrub_damage(&mut self, volume: &Volume, report: &ScrubReport) -> ApplyResult<()> {
-        if let Some(task) = volume.scrub.as_ref().and_then(Scrub::request)
-            && volume.has_checksums()
-        {
-            self.change_damage(volume, |damage| damage.apply_scrub_report(task, report))
-                .await?;
+        let task = volume
+            .scrub
+            .as_ref()
+            .and_then(Scrub::request)
+            .filter(|_| volume.has_checksums());
+        let has_verdicts = self.feature_version >= VERDICTS;
+        if task.is_some() || has_verdicts {
+            self.change_damage(volume, |damage| {
+                if let Some(task) = task {
+                    damage.apply_scrub_report(task, report);
+                }
+                if has_verdicts {
+                    damage.track_unchecked(report);
+                }
+            })
+            .await?;
         }
         if self.feature_version >= CHECKSUMS && report.findings.iter().any(|one| !one.mismatched.is_empty()) {
-            sqlx::query(sql::SUSPECT_SNAPSHOTS)
+            sqlx::query(sql::damage::SUSPECT_SNAPSHOTS)
                 .bind(volume.row.volume.to_string())
                 .execute(&mut *self.conn)
                 .await?;

@@ -276,7 +276,7 @@ impl Apply<'_> {
         }
         self.set_snapshot(snapshot, SnapshotPhase::Taken, "").await?;
         self.inherit_unformatted(snapshot.id).await?;
-        self.pass_mismatches_to_snapshot(snapshot).await?;
+        self.pass_damage_to_snapshot(snapshot, members).await?;
         self.touch_snapshot(snapshot).await?;
         self.complete_group(snapshot.group).await
     }

@@ -1,20 +1,25 @@
 //! The verification of snapshot replicas against their checksums, and the record of their damage.
 
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
+use stor_replication::volume_row::VolumeRow;
+
+use super::inherited_damage::SCRUB_RATE;
 use super::snapshot::object;
 use super::{Apply, ApplyResult, Severity, json};
 use crate::checksums::{CheckState, format_sectors};
 use crate::command::{SnapshotChecked, StartScrub};
+use crate::feature_version::VERDICTS;
 use crate::outcome::Outcome;
-use crate::query::integer;
+use crate::query::{integer, malformed};
 use crate::row::{Volume, VolumePhase};
 use crate::scrub::Scrub;
-use crate::snapshot::SnapshotReplicaPhase;
+use crate::snapshot::{Snapshot, SnapshotReplicaPhase};
 use crate::sql;
 
 impl Apply<'_> {
     /// Has the nodes verify all snapshots of a volume.
     pub(super) async fn begin_snapshot_checks(&mut self, volume: &Volume, rate: u64) -> ApplyResult<()> {
-        sqlx::query(sql::BEGIN_SNAPSHOT_CHECKS)
+        sqlx::query(sql::damage::BEGIN_SNAPSHOT_CHECKS)
             .bind(integer(self.index))
             .bind(integer(rate))
             .bind(volume.row.volume.to_string())
@@ -23,14 +28,90 @@ impl Apply<'_> {
         self.touch_checking_nodes(volume).await
     }
 
+    /// Has one snapshot replica verified and repaired. With `rate` 0, the replicas that are made from it wait for that.
+    pub(super) async fn begin_snapshot_check(
+        &mut self,
+        snapshot: &Snapshot,
+        replica: ReplicaId,
+        rate: u64,
+    ) -> ApplyResult<()> {
+        if self.feature_version >= VERDICTS {
+            sqlx::query(sql::damage::BEGIN_SNAPSHOT_CHECK)
+                .bind(integer(self.index))
+                .bind(integer(rate))
+                .bind(snapshot.volume.to_string())
+                .bind(snapshot.id.to_string())
+                .bind(replica.0)
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Records that a change of a volume's row lets a second engine attempt its snapshots, or that a disk with such a
+    /// snapshot may have been rolled back. Every rollback that is detected takes its replica out of the in-sync set.
+    //= docs/dev/replication.md#S6
+    pub(super) async fn track_repeated_snapshots(
+        &mut self,
+        before: &Volume,
+        row: &VolumeRow,
+    ) -> ApplyResult<()> {
+        if self.feature_version < VERDICTS {
+            return Ok(());
+        }
+        let id = row.volume.to_string();
+        if before.row.owner.is_some() && (row.owner.is_none() || row.view.epoch != before.row.view.epoch) {
+            sqlx::query(sql::damage::MARK_REPEATED)
+                .bind(&id)
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        for left in before
+            .row
+            .in_sync()
+            .filter(|left| row.in_sync().all(|member| member != *left))
+        {
+            if let Some((member, location)) = before.row.replicas.get(&left).zip(before.locations.get(&left))
+            {
+                let query = sqlx::query(sql::damage::MARK_OUTDATED).bind(&id);
+                query
+                    .bind(&member.node)
+                    .bind(&location.pool)
+                    .execute(&mut *self.conn)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the volumes that have waited for a check what their sources still lack.
+    async fn pass_loss_to_dependents(&mut self, id: SnapshotId) -> ApplyResult<()> {
+        let snapshot = self.require_snapshot(id).await?;
+        let query = sqlx::query_as(sql::damage::DEPENDENTS).bind(id.to_string());
+        let dependents: Vec<(String, String)> = query.fetch_all(&mut *self.conn).await?;
+        for (volume, sources) in dependents {
+            let volume = VolumeId(volume.parse().map_err(|_| malformed("volume", volume))?);
+            let sources: Vec<ReplicaId> =
+                serde_json::from_str(&sources).map_err(|_| malformed("sources", sources))?;
+            if let Some(loss) = snapshot.loss_among(|replica| sources.contains(&replica)) {
+                self.pass_damage_to_volume(&snapshot, volume, Some(loss)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Ends the verification of the snapshot replicas that have no known damage.
     pub(super) async fn cancel_snapshot_checks(&mut self, volume: &Volume) -> ApplyResult {
-        if volume.snapshot_checks.iter().all(|check| check.state.damaged > 0) {
+        if volume
+            .snapshot_checks
+            .iter()
+            .all(|check| check.state.damaged > 0 || check.rate == 0)
+        {
             return Ok(Outcome::Unchanged);
         }
         if !self.dry_run {
             self.touch_checking_nodes(volume).await?;
-            sqlx::query(sql::CANCEL_SNAPSHOT_CHECKS)
+            sqlx::query(sql::damage::CANCEL_SNAPSHOT_CHECKS)
                 .bind(volume.row.volume.to_string())
                 .execute(&mut *self.conn)
                 .await?;
@@ -39,7 +120,7 @@ impl Apply<'_> {
     }
 
     async fn touch_checking_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
-        sqlx::query(sql::TOUCH_CHECKING_NODES)
+        sqlx::query(sql::damage::TOUCH_CHECKING_NODES)
             .bind(integer(self.index))
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
@@ -90,9 +171,9 @@ impl Apply<'_> {
                 .bind(args.replica.0)
         };
         let query = if args.state == CheckState::default() {
-            keyed(sql::DELETE_SNAPSHOT_CHECK)
+            keyed(sql::damage::DELETE_SNAPSHOT_CHECK)
         } else {
-            keyed(sql::SET_SNAPSHOT_CHECK)
+            keyed(sql::damage::SET_SNAPSHOT_CHECK)
                 .bind(snapshot.volume.to_string())
                 .bind(integer(self.index))
                 .bind(integer(args.rate))
@@ -109,21 +190,33 @@ impl Apply<'_> {
             snapshot.full_name(),
             copy.node
         );
-        if args.unverified && !args.state.pending && before.is_some_and(|check| check.state.pending) {
-            sqlx::query(sql::COUNT_UNVERIFIED_SNAPSHOT)
+        let has_ended = !args.state.pending && before.is_some_and(|check| check.state.pending);
+        let (was_damaged, is_for_clone) = (copy.condition.check.damaged > 0, args.rate == 0);
+        if has_ended && self.feature_version >= VERDICTS {
+            if args.state.damaged > 0 {
+                self.pass_loss_to_dependents(args.snapshot).await?;
+            } else if !args.unverified {
+                // The volume's list was out of date: the sectors had been overwritten.
+                self.set_inherited_loss(&snapshot, &[]).await?;
+            }
+        }
+        if has_ended && args.unverified && !is_for_clone {
+            sqlx::query(sql::damage::COUNT_UNVERIFIED_SNAPSHOT)
                 .bind(snapshot.volume.to_string())
                 .execute(&mut *self.conn)
                 .await?;
         }
-        if args.state.damaged > 0 && !copy.damaged {
+        if args.state.damaged > 0 && !was_damaged {
             let message = format!("{subject} is damaged in {}.", format_sectors(args.state.damaged));
             self.event(Severity::Warning, "snapshot-damaged", &object, &message)
                 .await?;
-            if args.expect.is_none() {
+            if is_for_clone {
+                self.suspect_replica(&volume, &copy.node, SCRUB_RATE).await?;
+            } else if args.expect.is_none() {
                 self.suspect_replica(&volume, &copy.node, args.rate).await?;
             }
-        } else if args.state.damaged == 0 && copy.damaged {
-            sqlx::query(sql::COUNT_SNAPSHOT_REPAIR)
+        } else if args.state.damaged == 0 && was_damaged {
+            sqlx::query(sql::damage::COUNT_SNAPSHOT_REPAIR)
                 .bind(snapshot.volume.to_string())
                 .execute(&mut *self.conn)
                 .await?;

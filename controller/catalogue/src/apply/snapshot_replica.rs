@@ -7,7 +7,7 @@ use stor_replication::ids::{ReplicaId, SnapshotId};
 use super::node::count;
 use super::snapshot::object;
 use super::{Apply, ApplyResult, Severity};
-use crate::feature_version::DATA_GUARDS;
+use crate::feature_version::{DATA_GUARDS, VERDICTS};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::row::{Volume, VolumePhase};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
@@ -166,6 +166,10 @@ impl Apply<'_> {
             if snapshot.phase == SnapshotPhase::Taken {
                 self.complete_group(snapshot.group).await?;
                 continue;
+            }
+            if self.feature_version >= VERDICTS {
+                let query = sqlx::query(sql::damage::MARK_COPY).bind(id.to_string());
+                query.bind(replica.0).execute(&mut *self.conn).await?;
             }
             let message = format!(
                 "The replica of snapshot {} on node {node} was rebuilt.",

@@ -90,7 +90,8 @@ impl Apply<'_> {
             .await?;
         self.insert_restored(restore, &snapshot, planned).await?;
         self.record_clone_created(&snapshot, new.id).await?;
-        self.pass_mismatches_to_volume(&snapshot, new.id).await?;
+        self.pass_damage_to_volume(&snapshot, new.id, snapshot.loss())
+            .await?;
         let message = format!(
             "Volume {} is being restored from snapshot {}.",
             new.name,
@@ -206,7 +207,8 @@ impl Apply<'_> {
                 plan.source = Some(self.source_for_restore(snapshot, plan.node, plan.pool).await?);
             }
         }
-        self.insert_planned(restore.new.id, snapshot, &planned).await
+        self.insert_planned(restore.new.id, snapshot, &planned, &restore.check)
+            .await
     }
 
     /// The snapshot replica in a pool, which is requested if none exists. Like any snapshot replica in a pool
@@ -252,6 +254,7 @@ impl Apply<'_> {
         volume: VolumeId,
         snapshot: &Snapshot,
         planned: &[PlannedReplica<'_>],
+        check: &[ReplicaId],
     ) -> ApplyResult<()> {
         let id = volume.to_string();
         for plan in planned {
@@ -279,6 +282,9 @@ impl Apply<'_> {
                     .bind(plan.replica.0)
                     .execute(&mut *self.conn)
                     .await?;
+                if check.contains(&source) {
+                    self.begin_snapshot_check(snapshot, source, 0).await?;
+                }
             }
             self.touch(plan.node).await?;
         }

@@ -124,6 +124,7 @@ impl Apply<'_> {
                 self.store_member(&id, *replica, member).await?;
             }
         }
+        self.track_repeated_snapshots(before, &row).await?;
         self.tombstone_removed_replicas(before, &row).await?;
         if row.owner.is_none() {
             sqlx::query(sql::DELETE_ATTACHMENT)

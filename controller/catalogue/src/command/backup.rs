@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stor_backup::job::Deletion;
-use stor_backup::{Record, Settings};
+use stor_backup::{BackupName, Record, Settings};
 use uuid::Uuid;
 
 #[cfg(doc)]
@@ -66,6 +66,9 @@ pub struct JobResult {
     /// Bytes that were downloaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downloaded_bytes: Option<u64>,
+    /// The backup has data that no replica of its snapshot could verify.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified: bool,
     /// When the job ended. It is set when the command is applied.
     #[serde(default)]
     pub finished: String,
@@ -104,6 +107,12 @@ pub struct JobEnd {
     /// After a backup whose schedule verifies: its record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Record>,
+    /// Further backups of the job's volume that need missing or corrupt data, with their snapshot IDs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<(BackupName, Uuid)>,
+    /// Backups of that volume that were recorded as damaged, and are repaired or gone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cleared: Vec<BackupName>,
 }
 
 /// The arguments of [`Action::ChangeRemote`].

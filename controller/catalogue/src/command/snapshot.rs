@@ -85,6 +85,9 @@ pub struct Restore {
     /// snapshot replica. `sources` is ignored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub transfer: bool,
+    /// The sources that are checked and repaired before a replica is made from them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub check: Vec<ReplicaId>,
 }
 
 /// The arguments of [`super::Action::RollBack`].
@@ -106,6 +109,9 @@ pub struct RollBack {
     #[serde(default)]
     #[serde(rename = "keeps")]
     pub keep_previous: bool,
+    /// The sources that are checked and repaired before a replica is made from them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub check: Vec<ReplicaId>,
 }
 
 /// The arguments of [`Action::CreateSnapshots`].

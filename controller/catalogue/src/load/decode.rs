@@ -201,6 +201,7 @@ impl FromRow<'_, SqliteRow> for Volume {
                 Some(_) => Some(parse_column(row, "checksums", ChecksumPhase::from_word)?),
             },
             damage: json(row, "damage")?,
+            pool_errors: json(row, "pool_errors")?,
             snapshot_checks: json(row, "snapshot_checks")?,
             rolling_back: row.try_get("goes_back")?,
             properties: json(row, "properties")?,

@@ -63,6 +63,7 @@ fn restore(n: u128, into: u128) -> Action {
         sources: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
         replaces: Vec::new(),
         transfer: false,
+        check: Vec::new(),
     })
 }
 

@@ -105,7 +105,7 @@ pub(crate) async fn insert_volumes(conn: &mut SqliteConnection, count: u32) {
         INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, created, \
         revision, tenant) SELECT id, id, name, 'a', size, 'ready', '', id, 1, 1, created, 1, tenant \
         FROM volumes WHERE tenant = 't'; \
-        INSERT INTO snapshot_copies SELECT volume, replica, node, pool, phase FROM replicas WHERE volume > 'f'; \
+        INSERT INTO snapshot_copies SELECT volume, replica, node, pool, phase, 0, 0 FROM replicas WHERE volume > 'f'; \
         INSERT INTO audit SELECT NULL, created, '', '', '', '', '' FROM volumes",
         nil = Uuid::nil(),
         spec = serde_json::to_string(&volume_spec(4096)).unwrap(),
@@ -320,5 +320,6 @@ pub(crate) fn back(expect: u64, lineage: u128, copies: &[u32]) -> Action {
         lineage: Lineage(Uuid::from_u128(lineage)),
         sources: copies.iter().copied().map(ReplicaId).collect(),
         keep_previous: true,
+        check: Vec::new(),
     })
 }

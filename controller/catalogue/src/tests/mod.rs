@@ -68,7 +68,15 @@ fn tenant(name: &str) -> StoredTenantSpec {
 async fn every_sql_statement_is_valid_for_the_schema() {
     let mut c = Catalogue::new().await;
     assert!(sql::ALL.len() > 40);
-    for (name, statement) in [sql::ALL, sql::logins::ALL, sql::mirrors::ALL, sql::schedules::ALL].concat() {
+    for (name, statement) in [
+        sql::ALL,
+        sql::damage::ALL,
+        sql::logins::ALL,
+        sql::mirrors::ALL,
+        sql::schedules::ALL,
+    ]
+    .concat()
+    {
         let prepared = (&mut c.conn)
             .prepare(AssertSqlSafe(statement.to_owned()).into_sql_str())
             .await;

@@ -15,6 +15,7 @@ async fn volume_is_restored_from_a_snapshot() {
             sources: copies,
             replaces: Vec::new(),
             transfer: false,
+            check: Vec::new(),
         })
     };
     assert!(
@@ -61,6 +62,7 @@ async fn restored_volume_moves_off_its_initial_snapshot_replica() {
         sources: vec![None, Some(ReplicaId(1))],
         replaces: vec![Some(ReplicaId(1)), None],
         transfer: false,
+        check: Vec::new(),
     });
     assert_eq!(c.run(restore).await, Ok(Outcome::Created));
     c.run(observed("s2", 3, 1)).await.unwrap();
@@ -93,6 +95,7 @@ async fn restored_volume_may_be_larger_but_not_smaller() {
             sources: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
             replaces: Vec::new(),
             transfer: false,
+            check: Vec::new(),
         })
     };
     assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Created));
@@ -129,6 +132,7 @@ async fn remote_restore_keeps_snapshot_replica_until_replica_is_created() {
             sources: Vec::new(),
             replaces: Vec::new(),
             transfer: true,
+            check: Vec::new(),
         });
         assert_eq!(c.run(restore).await, Ok(Outcome::Created));
     }
@@ -173,6 +177,7 @@ async fn restore_can_be_retried_only_until_volume_is_available() {
         sources: copies.map(|copy| copy.map(ReplicaId)).into(),
         replaces: replaces.map(|old| old.map(ReplicaId)).into(),
         transfer: false,
+        check: Vec::new(),
     };
     let retry = |expect| {
         Action::RetryRestore(RetryRestore {

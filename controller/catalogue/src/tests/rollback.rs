@@ -16,6 +16,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
             lineage: Lineage(Uuid::from_u128(77)),
             sources: copies.iter().copied().map(ReplicaId).collect(),
             keep_previous: false,
+            check: Vec::new(),
         })
     };
     assert!(
@@ -70,6 +71,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
         lineage: Lineage(Uuid::from_u128(78)),
         sources: vec![ReplicaId(0)],
         keep_previous: true,
+        check: Vec::new(),
     });
     assert!(
         matches!(c.run(again).await, Err(Rejected::InUse { .. })),
@@ -99,6 +101,7 @@ async fn rollback_does_not_reuse_ids_of_removed_replicas() {
         lineage: Lineage(Uuid::from_u128(77)),
         sources: vec![ReplicaId(0)],
         keep_previous: true,
+        check: Vec::new(),
     });
     assert_eq!(c.run(roll_back).await, Ok(Outcome::Changed));
     let after = c.volume("v1").await;
@@ -149,6 +152,7 @@ async fn rollback_of_a_grown_volume_keeps_its_size() {
             lineage: Lineage(Uuid::from_u128(lineage)),
             sources: vec![ReplicaId(0)],
             keep_previous: true,
+            check: Vec::new(),
         })
     };
     assert_eq!(c.run(roll_back(77)).await, Ok(Outcome::Changed));

@@ -453,6 +453,7 @@ async fn audit_log_names_the_object_of_each_change() {
         sources: Vec::new(),
         replaces: Vec::new(),
         transfer: false,
+        check: Vec::new(),
     };
     for (action, expected) in [
         (

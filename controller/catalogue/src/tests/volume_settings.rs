@@ -129,6 +129,7 @@ fn restore(snapshot: SnapshotId) -> Action {
         sources: vec![Some(ReplicaId(0))],
         replaces: Vec::new(),
         transfer: false,
+        check: Vec::new(),
     })
 }
 

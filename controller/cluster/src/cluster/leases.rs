@@ -1,4 +1,4 @@
-//! The leases of transfers: when the leader last heard from each client.
+//! The leases of transfers: when the leader last heard from each client, and what it has to tell it.
 //!
 //! They are not replicated. A new leader gives every transfer a full lease.
 
@@ -8,29 +8,48 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-/// The time of the last request of each transfer.
+#[derive(Debug)]
+struct Lease {
+    renewed: Instant,
+    has_read_unverified: bool,
+}
+
+/// The lease of each transfer.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<BTreeMap<Uuid, Instant>>);
+pub(crate) struct Leases(Mutex<BTreeMap<Uuid, Lease>>);
 
 impl Leases {
     pub(crate) fn renew(&self, id: Uuid) {
-        self.lock().insert(id, Instant::now());
+        self.with(id, |lease| lease.renewed = Instant::now());
     }
 
     /// How long a client has been silent during the `leader_uptime` of this controller.
     pub(crate) fn silence(&self, id: Uuid, leader_uptime: Duration) -> Duration {
-        self.lock()
-            .entry(id)
-            .or_insert_with(Instant::now)
-            .elapsed()
-            .min(leader_uptime)
+        self.with(id, |lease| lease.renewed.elapsed().min(leader_uptime))
+    }
+
+    /// Records that an export has read data that no checksum covers.
+    pub(crate) fn note_unverified(&self, id: Uuid) {
+        self.with(id, |lease| lease.has_read_unverified = true);
+    }
+
+    pub(crate) fn has_read_unverified(&self, id: Uuid) -> bool {
+        self.with(id, |lease| lease.has_read_unverified)
     }
 
     pub(crate) fn retain(&self, exists: impl Fn(Uuid) -> bool) {
         self.lock().retain(|id, _| exists(*id));
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uuid, Instant>> {
+    fn with<T>(&self, id: Uuid, access: impl FnOnce(&mut Lease) -> T) -> T {
+        let new = || Lease {
+            renewed: Instant::now(),
+            has_read_unverified: false,
+        };
+        access(self.lock().entry(id).or_insert_with(new))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uuid, Lease>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,7 +5,7 @@ use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::row::Volume;
 use stor_catalogue::{Action, load};
 use stor_decisions::placement::failed_pools::is_unusable;
-use stor_decisions::status::is_rolled_back;
+use stor_decisions::verdict::is_rolled_back;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 

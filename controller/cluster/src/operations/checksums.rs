@@ -5,8 +5,9 @@ use stor_catalogue::command::SetChecksums;
 use stor_catalogue::feature_version::CHECKSUMS;
 use stor_catalogue::row::Volume;
 use stor_catalogue::{Action, load};
-use stor_decisions::checksums::{damage, is_damaged};
+use stor_decisions::checksums::damage;
 use stor_decisions::observed::Observations;
+use stor_decisions::verdict::{self, Doubt, Objection, Verdict};
 
 use super::lookup::require_volume;
 use super::{Done, Explanation, OperationError, Options, Result, Running, plan, preview};
@@ -40,7 +41,7 @@ async fn missing_support(view: &mut ReadView) -> Result<Option<String>> {
     }))
 }
 
-/// Turns the checksums of a volume on or off. Only force turns them off while damage is known.
+/// Turns the checksums of a volume on or off. Only force turns them off while a copy is damaged or suspect.
 pub fn set(ctx: &Context, change: SetChecksums, options: Options) -> Running<'_> {
     Box::pin(async move {
         let (mut view, name) = (ctx.read_view().await?, &change.name);
@@ -68,17 +69,23 @@ pub fn set(ctx: &Context, change: SetChecksums, options: Options) -> Running<'_>
 
 fn reject_damage(volume: &Volume, observed: &Observations) -> Result<()> {
     let (name, lost) = (&volume.name, damage(volume, observed).lost.len() as u64);
-    let mut replicas = volume.row.replicas.iter();
+    let judged = volume
+        .row
+        .replicas
+        .keys()
+        .map(|id| (verdict::of_replica(volume, *id, observed), *id));
+    // Checksums do not decide between replicas that differ.
+    let worst = judged
+        .filter(|(verdict, _)| !matches!(verdict, Verdict::Good | Verdict::Suspect(Doubt::Differs)))
+        .max();
     let (found, remedy) = if lost > 0 {
         (
             format!("It has no good copy of {}", format_sectors(lost)),
             format!("overwrite the lost sectors, or run storctl volume scrub {name} --accept"),
         )
-    } else if let Some((_, member)) = replicas.find(|(id, _)| is_damaged(volume, **id, observed)) {
-        (
-            format!("Its replica on node {} is damaged", member.node),
-            format!("repair it: storctl volume scrub {name} --wait"),
-        )
+    } else if let Some((verdict, id)) = worst {
+        let objection = Objection::new(volume, id, verdict);
+        (format!("Its {}", objection.reason), objection.remedy)
     } else if let Some(check) = volume.damaged_snapshots().next() {
         (
             format!("Its snapshot {} is damaged", check.name),

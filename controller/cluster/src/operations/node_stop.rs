@@ -11,7 +11,7 @@ use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::row::{Volume, VolumePhase};
 use stor_decisions::observed::Observations;
-use stor_decisions::status;
+use stor_decisions::{status, verdict};
 use stor_input::address::host_and_port;
 use stor_proto::satellite::FaultKind;
 use stor_replication::ids::ReplicaId;
@@ -172,12 +172,22 @@ fn outage(
             && observed
                 .replica(&one.node, row.volume, ReplicaId(one.id))
                 .is_some()
-            && !status::is_rolled_back(volume, ReplicaId(one.id), observed)
+            && !verdict::is_rolled_back(volume, ReplicaId(one.id), observed)
             && faults().all(|fault| fault.replica != one.id)
     });
-    let (left, min) = (left.count(), row.effective_min_in_sync());
+    let stays: Vec<_> = left.map(|one| ReplicaId(one.id)).collect();
+    let (left, min) = (stays.len(), row.effective_min_in_sync());
     if left >= min {
-        return None;
+        let goes = replicas.iter().filter(|one| stopped.contains(&one.node.as_str()));
+        let goes: Vec<_> = goes.map(|one| ReplicaId(one.id)).collect();
+        let objection = verdict::objection(volume, &stays, &goes, observed)?;
+        return obstacle(
+            format!(
+                "volume {name} would have no good replica: the {}",
+                objection.reason
+            ),
+            objection.remedy,
+        );
     }
     let remedy = if replicas.len() > min {
         format!(

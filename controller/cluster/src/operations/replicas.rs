@@ -5,6 +5,7 @@ use stor_catalogue::command::{PlaceReplica, Placement, RemoveReplica};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Outcome, Rejected, load, row};
 use stor_decisions::placement;
+use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::ReplicaId;
 use tokio::sync::MutexGuard;
 
@@ -15,7 +16,7 @@ use super::{
     propose_placed,
 };
 use crate::cluster::{Context, ReadView};
-use crate::removal_guard::{self, Evidence, about_replicas};
+use crate::removal_guard::{self, Evidence, Risk, about_replicas};
 
 /// Adds a replica to a volume, optionally in place of another one.
 pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: Options) -> Running<'a> {
@@ -70,9 +71,6 @@ pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: 
             });
         };
         reject_data_loss(&volume, &[replica], &evidence, options)?;
-        if !options.force {
-            reject_undecided(&volume, replica, &evidence)?;
-        }
         let action = Action::RemoveReplica(RemoveReplica {
             volume: volume.row.volume,
             replica,
@@ -84,20 +82,6 @@ pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: 
         drop(view);
         Ok(Done::Applied(ctx.propose(action).await??))
     })
-}
-
-/// Rejects the removal of one of two replicas that differ, because nothing shows that the other is the correct one.
-fn reject_undecided(volume: &row::Volume, replica: ReplicaId, evidence: &Evidence) -> Result<()> {
-    let is_one_of_two =
-        volume.row.in_sync().any(|id| id == replica) && evidence.usable_replicas(volume).len() < 2;
-    match volume.describe_mismatches().filter(|_| is_one_of_two) {
-        None => Ok(()),
-        Some(mismatches) => Err(OperationError::Conflict(Explanation::boxed(
-            format!("this might be the only correct replica of volume {}", volume.name),
-            format!("Its replicas {mismatches}."),
-            "repair the mismatches first, or add --force if you know that this replica is the damaged one",
-        ))),
-    }
 }
 
 /// Whether the replica is already being moved to the requested location. Fails if it is being moved
@@ -207,26 +191,50 @@ pub(super) async fn guard<'a>(
     Ok(removal_guard::acquire(ctx.cluster(), about_replicas(&volume, removed)).await)
 }
 
-/// Rejects the removal of replicas if no usable one would remain. Force overrides that, unless the volume is protected.
+/// Rejects the removal of replicas if no good one would remain. Force overrides that. In a protected volume, it only
+/// decides between replicas that differ.
 pub fn reject_data_loss(
     volume: &row::Volume,
     removed: &[ReplicaId],
     evidence: &Evidence,
     options: Options,
 ) -> Result<()> {
-    if evidence.volume_survives(volume, removed) || options.force && !volume.protected {
+    let Err(risk) = evidence.check_removal(volume, removed) else {
         return Ok(());
-    }
-    if options.force {
-        let object = Object::new(Kind::Volume, &volume.name);
-        return Err(Rejected::Protected { object }.into());
-    }
-    if evidence.leaves_only_damaged(volume, removed) {
-        return Err(OperationError::LastReplica(Explanation::boxed(
-            format!("the other replicas of volume {} are damaged", volume.name),
-            "This replica may have the only good copy of some sectors.",
-            format!("repair them first: storctl volume scrub {} --wait", volume.name),
+    };
+    let name = &volume.name;
+    if matches!(&risk, Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs))
+        && !options.force
+    {
+        return Err(OperationError::Conflict(Explanation::boxed(
+            format!("this might be the only correct replica of volume {name}"),
+            format!(
+                "Its replicas {}.",
+                volume.describe_mismatches().unwrap_or_default()
+            ),
+            "repair the mismatches first, or add --force if you know that this replica is the damaged one",
         )));
+    }
+    match risk {
+        Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs) => return Ok(()),
+        _ if options.force && !volume.protected => return Ok(()),
+        _ if options.force => {
+            return Err(Rejected::Protected {
+                object: Object::new(Kind::Volume, name),
+            }
+            .into());
+        }
+        Risk::NotGood(objection) => {
+            return Err(OperationError::LastReplica(Explanation::boxed(
+                format!("no good replica of volume {name} would remain"),
+                format!(
+                    "The {}, so this one may have the only good copy of some sectors.",
+                    objection.reason
+                ),
+                objection.remedy,
+            )));
+        }
+        Risk::NoneUsable => {}
     }
     let title = format!(
         "no other replica of volume {} is in sync and reachable",

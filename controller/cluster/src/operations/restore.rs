@@ -7,10 +7,11 @@ use stor_api::{name, size};
 use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{self, Snapshot};
 use stor_catalogue::{Action, load};
 use stor_decisions::placement;
-use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
+use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
+use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 
 use super::lookup::{class_of, require_snapshot};
@@ -132,8 +133,8 @@ async fn draft(
         checksums: false,
     };
     let mut restore = unplaced(new, row);
-    let copies = ready_copies(row);
-    if copies.is_empty() || load::volume_named(view.rows(), &spec.name).await?.is_some() {
+    let copies = judge(row, None, &view.observations).len();
+    if copies == 0 || load::volume_named(view.rows(), &spec.name).await?.is_some() {
         // Applying the command decides whether an existing volume matches the request, and reports why no
         // snapshot replica is ready.
         return Ok(restore);
@@ -147,7 +148,7 @@ async fn draft(
     let mut placement_spec = placement::placement_spec(&restore.new.spec, class.as_ref());
     placement_spec.nodes.clone_from(nodes);
     if spec.replicas.is_none() && class.is_none() {
-        placement_spec.replicas = source_replica_count(view, row).await?.unwrap_or(copies.len());
+        placement_spec.replicas = source_replica_count(view, row).await?.unwrap_or(copies);
     }
     place(view, row, placement_spec, restore).await
 }
@@ -182,15 +183,8 @@ fn unplaced(new: NewVolume, row: &Snapshot) -> Restore {
         sources: Vec::new(),
         replaces: Vec::new(),
         transfer: false,
+        check: Vec::new(),
     }
-}
-
-fn ready_copies(row: &Snapshot) -> Vec<(ReplicaId, &SnapshotReplica)> {
-    let ready = row
-        .replicas
-        .iter()
-        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
-    ready.map(|(replica, copy)| (*replica, copy)).collect()
 }
 
 /// Fills in the placements: next to the snapshot if any of its pools can take a replica, otherwise with a
@@ -201,10 +195,15 @@ async fn place(
     mut spec: placement::PlacementSpec,
     mut restore: Restore,
 ) -> Result<Restore> {
-    let copies = ready_copies(row);
-    spec.checksums = load::volume(view.rows(), row.volume)
-        .await?
-        .is_some_and(|source| source.has_checksums());
+    let (source, observed) = (
+        load::volume(view.rows(), row.volume).await?,
+        view.observations.clone(),
+    );
+    let copies: Vec<_> = readers(row, source.as_ref(), &observed)
+        .iter()
+        .map(|one| (one.id, one.copy))
+        .collect();
+    spec.checksums = source.as_ref().is_some_and(Volume::has_checksums);
     spec.clones = snapshot::clones_by_pool(view.rows(), row).await?;
     let nodes = inventory(view).await?;
     let may_transfer =
@@ -237,6 +236,8 @@ async fn place(
         restore.sources.push(replica.source);
         restore.replaces.push(replica.replaces);
     }
+    let sources: Vec<_> = restore.sources.iter().flatten().copied().collect();
+    restore.check = sources_to_check(row, source.as_ref(), &sources, &observed);
     Ok(restore)
 }
 

@@ -3,18 +3,16 @@
 use stor_api::size;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplicaPhase};
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::failure;
 use stor_decisions::placement::{FULL_PERCENT, Node, Pool, Report};
+use stor_decisions::verdict::snapshot::readers;
 use stor_proto::Features;
 use stor_proto::satellite::SnapshotReplicaState;
 
 /// Whether a connected node can serve the snapshot to others. A full pool can.
 pub(super) fn is_readable(snapshot: &Snapshot, observed: &Observations) -> bool {
-    snapshot.replicas.iter().any(|(replica, copy)| {
-        let report = observed.snapshot_replica(&copy.node, snapshot.id, *replica);
-        copy.phase == SnapshotReplicaPhase::Ready
-            && failure(observed, &copy.node, &copy.pool).is_none()
-            && report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
+    readers(snapshot, None, observed).iter().any(|one| {
+        let report = observed.snapshot_replica(&one.copy.node, snapshot.id, one.id);
+        one.is_online && report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
     })
 }
 

@@ -2,33 +2,37 @@
 
 use std::collections::BTreeMap;
 
+use stor_catalogue::checksums::Loss;
 use stor_catalogue::command::RollBack;
 use stor_catalogue::row;
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
+use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::failure;
+use stor_decisions::verdict::snapshot::{readers, sources_to_check};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{Lineage, ReplicaId};
 use uuid::Uuid;
 
 /// Drafts a rollback that can be undone until it completes.
 pub fn draft(volume: &row::Volume, snapshot: &Snapshot, observed: &Observations) -> RollBack {
+    let sources: Vec<_> = usable_sources(volume, snapshot, observed).into_keys().collect();
     RollBack {
         volume: volume.row.volume,
         snapshot: snapshot.id,
         expect: volume.row.view.epoch,
         lineage: Lineage(Uuid::new_v4()),
-        sources: usable_sources(volume, snapshot, observed).into_keys().collect(),
+        check: sources_to_check(snapshot, Some(volume), &sources, observed),
+        sources,
         keep_previous: true,
     }
 }
 
-/// Returns the ready snapshot replicas in working pools. One that shares a pool with a failed volume replica
+/// Returns the readable snapshot replicas in working pools. One that shares a pool with a failed volume replica
 /// is omitted if there are others, because the same disk would fail again.
 pub fn usable_sources<'a>(
     volume: &row::Volume,
     snapshot: &'a Snapshot,
-    observed: &Observations,
+    observed: &'a Observations,
 ) -> BTreeMap<ReplicaId, &'a SnapshotReplica> {
     let failed = |copy: &SnapshotReplica| {
         volume.row.replicas.iter().any(|(id, member)| {
@@ -42,17 +46,19 @@ pub fn usable_sources<'a>(
                 && report.is_some_and(|report| report.state() == ReplicaState::Failed)
         })
     };
-    let ready = snapshot
-        .replicas
-        .iter()
-        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
-    let online: BTreeMap<ReplicaId, &SnapshotReplica> = ready
-        .filter(|(_, copy)| {
-            observed.online(&copy.node) && failure(observed, &copy.node, &copy.pool).is_none()
-        })
-        .map(|(replica, copy)| (*replica, copy))
-        .collect();
+    let online = readers(snapshot, Some(volume), observed)
+        .into_iter()
+        .filter(|one| one.is_online);
+    let online: BTreeMap<_, _> = online.map(|one| (one.id, one.copy)).collect();
     let mut healthy = online.clone();
     healthy.retain(|_, copy| !failed(copy));
     if healthy.is_empty() { online } else { healthy }
+}
+
+/// Whether the rollback would give up good data of the volume for sectors that no available snapshot replica has.
+pub fn adds_damage(volume: &row::Volume, snapshot: &Snapshot, observed: &Observations) -> bool {
+    let online = readers(snapshot, Some(volume), observed);
+    let loss = snapshot.loss_among(|id| online.iter().any(|one| one.id == id && one.is_online));
+    let lost = Loss::listed(checksums::damage(volume, observed).lost.into_keys().collect());
+    loss.is_some_and(|loss| lost.is_none_or(|lost| !loss.is_within(&lost)))
 }

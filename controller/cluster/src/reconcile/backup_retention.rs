@@ -4,6 +4,7 @@ use sqlx::SqliteConnection;
 use stor_backup::BackupName;
 use stor_backup::job::{Deletion, OwnedBackup, Summary, Task};
 use stor_catalogue::backup::{self, Job};
+use stor_catalogue::checksums::Loss;
 use stor_catalogue::command::NewJob;
 use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
 use stor_decisions::schedule::expired;
@@ -31,21 +32,18 @@ pub(super) async fn prune(
     for backup in &mut owned {
         backup.is_damaged |= damaged.iter().any(|one| one.snapshot_id == backup.snapshot_id);
     }
-    // A damaged backup takes no good one's place. It does not expire early either, because it may be repaired.
-    let verdicts = [Content::Uncertain, Content::Good].map(|if_damaged| {
-        let member = |backup: &OwnedBackup| OwnedSnapshot {
-            id: SnapshotId(backup.snapshot_id),
-            planned: backup.planned,
-            content: if backup.is_damaged {
-                if_damaged
-            } else {
-                Content::Good
-            },
-        };
-        expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec)
-    });
-    let has_expired = |id| verdicts.iter().all(|expired| expired.contains(&SnapshotId(id)));
-    owned.retain(|backup| has_expired(backup.snapshot_id) && backup.name != new.backup.name);
+    let member = |backup: &OwnedBackup| OwnedSnapshot {
+        id: SnapshotId(backup.snapshot_id),
+        planned: backup.planned,
+        content: if backup.is_damaged {
+            Content::Damaged(Loss::default())
+        } else {
+            Content::Good
+        },
+    };
+    let expired = expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec);
+    owned
+        .retain(|backup| expired.contains(&SnapshotId(backup.snapshot_id)) && backup.name != new.backup.name);
     let named = |volume: Option<String>, name| BackupName {
         volume: volume.unwrap_or_else(|| new.backup.volume.clone()),
         name,

@@ -7,22 +7,23 @@ use std::time::{Duration, Instant};
 
 use sqlx::SqliteConnection;
 use stor_api::objects::CATALOGUE_VOLUME;
-use stor_backup::job::{Summary, Task as JobTask};
+use stor_backup::job::{Overwrite, Summary, Task as JobTask};
 use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{AssignBackupJob, JobEnd, JobResult, NodeKind, StoredRemoteSpec};
+use stor_catalogue::command::{AssignBackupJob, NodeKind, StoredRemoteSpec};
 use stor_catalogue::row::ReplicaPhase;
-use stor_catalogue::schedule;
-use stor_catalogue::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::{Action, load};
 use stor_decisions::observed::Observations;
+use stor_decisions::verdict::snapshot::readers;
 use stor_proto::Features;
 use stor_proto::satellite::{BackupJobState, ReplicaState};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::backup_retention::prune;
+use super::backup_result::{Failure, finish};
 use super::catalogue_upload::Upload;
-use super::{Pass, Task, Trigger, overwrites};
+use super::overwrites::{self, Next};
+use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
 
 /// Maximum number of jobs on one node, without restores.
@@ -31,7 +32,7 @@ const MAX_JOBS_PER_NODE: usize = 2;
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 /// A job fails when the nodes that it needs have been silent for this long.
 const NODE_TIMEOUT: Duration = Duration::from_mins(30);
-/// A restore fails when one of its replicas has been unusable for this long.
+/// A restore fails when it has been blocked for this long: by an unusable replica, or by its volume's size or engine.
 const BLOCKED_TIMEOUT: Duration = Duration::from_mins(10);
 /// A restore into an existing volume fails after this many local failures.
 const MAX_OVERWRITE_ATTEMPTS: usize = 5;
@@ -40,31 +41,6 @@ const QUEUE_PAGE: u64 = 128;
 /// Minimum time between passes while that many jobs are queued.
 const LONG_QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why a job has failed.
-#[derive(Debug)]
-enum Failure {
-    /// It failed before it could upload anything.
-    NotStarted(String),
-    /// An object in the remote is missing or corrupt.
-    Damage(String),
-    /// Any other cause.
-    Final(String),
-}
-
-impl Failure {
-    /// Classifies the failure of a job by what its nodes report.
-    fn reported(job: &Job, observed: &Observations, reason: String) -> Self {
-        let mut summaries = observed
-            .backup_job(job.id)
-            .flat_map(|(_, status)| serde_json::from_slice(&status.summary));
-        if summaries.any(|summary: Summary| summary.found_damage) {
-            Self::Damage(reason)
-        } else {
-            Self::Final(reason)
-        }
-    }
-}
-
 /// The leader's memory between passes. A new leader starts without it and at worst repeats an attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
@@ -72,6 +48,10 @@ pub(crate) struct Dispatcher {
     failed_on: BTreeMap<Uuid, Vec<(String, String)>>,
     /// The restores that have an unusable replica, each with the time when that was first seen.
     blocked: BTreeMap<Uuid, Instant>,
+    /// The same for the queued restores into existing volumes.
+    blocked_overwrites: BTreeMap<Uuid, Instant>,
+    /// Whether the last pass found such a restore running, so that the others may only be waiting for their turn.
+    is_overwriting: bool,
     /// The job after which the examination of the queue continues.
     cursor: String,
     /// When a pass last found a long queue.
@@ -146,7 +126,9 @@ impl Dispatcher {
     ) -> sqlx::Result<(Vec<Action>, Option<Job>)> {
         let mut actions = Vec::new();
         let (mut jobs_on, mut blocked) = (BTreeMap::<String, usize>::new(), BTreeMap::new());
-        for job in backup::running_jobs(conn).await? {
+        let running = backup::running_jobs(conn).await?;
+        self.is_overwriting = running.iter().any(|job| job.overwrite().is_some());
+        for job in running {
             actions.extend(match &job.node {
                 Some(node) => {
                     *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
@@ -168,12 +150,19 @@ impl Dispatcher {
             });
         }
         self.blocked = blocked;
-        for id in self.failed_on.keys().copied().collect::<Vec<_>>() {
+        for id in self
+            .failed_on
+            .keys()
+            .chain(self.blocked_overwrites.keys())
+            .copied()
+            .collect::<Vec<_>>()
+        {
             if backup::job(conn, id)
                 .await?
                 .is_none_or(|job| job.result.is_some())
             {
                 self.failed_on.remove(&id);
+                self.blocked_overwrites.remove(&id);
             }
         }
         let queued = backup::ready_jobs(conn, &self.cursor, QUEUE_PAGE).await?;
@@ -190,7 +179,14 @@ impl Dispatcher {
             if started.contains(&job.backup.volume) {
                 continue;
             }
-            match self.choose_node(conn, &job, observed, &jobs_on).await? {
+            let chosen = match job.overwrite() {
+                Some(task) => self
+                    .overwrite_node(conn, (job.id, task), observed, now)
+                    .await?
+                    .map_err(Failure::Final),
+                None => self.choose_node(conn, &job, observed, &jobs_on).await?,
+            };
+            match chosen {
                 Ok(Some(node)) => {
                     *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
                     started.insert(job.backup.volume.clone());
@@ -256,6 +252,40 @@ impl Dispatcher {
         finish(conn, job, result).await.map(Some)
     }
 
+    /// Like [`Self::choose_node`], for a restore into an existing volume.
+    async fn overwrite_node(
+        &mut self,
+        conn: &mut SqliteConnection,
+        (id, task): (Uuid, &Overwrite),
+        observed: &Observations,
+        now: Instant,
+    ) -> sqlx::Result<Result<Option<String>, String>> {
+        if let Some((_, reason)) = self
+            .failed_on
+            .get(&id)
+            .and_then(|failed| failed.get(MAX_OVERWRITE_ATTEMPTS - 1))
+        {
+            return Ok(Err(reason.clone()));
+        }
+        let since = self.blocked_overwrites.remove(&id).unwrap_or(now);
+        let reason = match overwrites::node(conn, (id, task), observed, NODE_TIMEOUT).await? {
+            Err(reason) => return Ok(Err(reason)),
+            Ok(Next::Run(node)) => return Ok(Ok(Some(node))),
+            Ok(Next::Blocked(reason)) => reason,
+            Ok(Next::Queue) if !self.is_overwriting => overwrites::NO_ENGINE,
+            Ok(Next::Queue | Next::Wait) => return Ok(Ok(None)),
+        };
+        self.blocked_overwrites.insert(id, since);
+        Ok(if now.duration_since(since) < BLOCKED_TIMEOUT {
+            Ok(None)
+        } else {
+            Err(format!(
+                "{reason} in {} minutes; storctl status shows why",
+                BLOCKED_TIMEOUT.as_secs() / 60
+            ))
+        })
+    }
+
     /// Chooses the least busy node for a job. Returns `None` if the job must wait, or the reason why it fails.
     async fn choose_node(
         &self,
@@ -264,18 +294,7 @@ impl Dispatcher {
         observed: &Observations,
         jobs_on: &BTreeMap<String, usize>,
     ) -> sqlx::Result<Result<Option<String>, Failure>> {
-        if let Some(task) = job.overwrite() {
-            let last = self
-                .failed_on
-                .get(&job.id)
-                .and_then(|failed| failed.get(MAX_OVERWRITE_ATTEMPTS - 1));
-            return Ok(match last {
-                Some((_, reason)) => Err(reason.clone()),
-                None => overwrites::node(conn, (job.id, task), observed, NODE_TIMEOUT).await?,
-            }
-            .map_err(Failure::Final));
-        }
-        let mut nodes = match candidates(conn, job).await? {
+        let mut nodes = match candidates(conn, job, observed).await? {
             Ok(Some(nodes)) => nodes,
             other => return Ok(other.map(|_| None)),
         };
@@ -321,6 +340,7 @@ async fn remote_of(conn: &mut SqliteConnection, job: &Job) -> sqlx::Result<Store
 async fn candidates(
     conn: &mut SqliteConnection,
     job: &Job,
+    observed: &Observations,
 ) -> sqlx::Result<Result<Option<Vec<String>>, Failure>> {
     let JobTask::Backup(description) = &job.task else {
         let storage = load::nodes(conn)
@@ -340,14 +360,10 @@ async fn candidates(
         ))),
         SnapshotPhase::Deleting => Err(Failure::Final("the snapshot was deleted".to_owned())),
         SnapshotPhase::Ready => {
-            let mut ready: Vec<_> = snapshot
-                .replicas
-                .into_values()
-                .filter(|one| one.phase == SnapshotReplicaPhase::Ready)
-                .collect();
+            let volume = load::volume(conn, snapshot.volume).await?;
             // Of equally busy nodes, the first is chosen.
-            ready.sort_by_key(|one| one.damaged);
-            Ok(Some(ready.into_iter().map(|one| one.node).collect()))
+            let readers = readers(&snapshot, volume.as_ref(), observed);
+            Ok(Some(readers.iter().map(|one| one.copy.node.clone()).collect()))
         }
     })
 }
@@ -405,45 +421,4 @@ fn assign(job: &Job, to: Option<String>) -> Action {
         from: job.node.clone(),
         to,
     })
-}
-
-async fn finish(
-    conn: &mut SqliteConnection,
-    job: &Job,
-    result: Result<Summary, Failure>,
-) -> sqlx::Result<Action> {
-    let discard = matches!(result, Err(Failure::Damage(_) | Failure::Final(_)));
-    let found_damage = matches!(result, Err(Failure::Damage(_)));
-    let found_rival = result.as_ref().is_ok_and(|summary| summary.rival.is_some());
-    let mut record = None;
-    if let (Ok(summary), Some(run)) = (&result, job.task.run())
-        && let Some(schedule) = schedule::named(conn, &run.schedule).await?
-        && schedule.spec.verify_every > 0
-    {
-        record.clone_from(&summary.record);
-    }
-    let (result, prune) = match result {
-        Ok(summary) => {
-            let result = JobResult {
-                read_bytes: summary.read_bytes,
-                uploaded_bytes: summary.uploaded_bytes,
-                downloaded_bytes: Some(summary.downloaded_bytes),
-                ..JobResult::default()
-            };
-            (result, prune(conn, job, summary).await?)
-        }
-        Err(Failure::NotStarted(reason) | Failure::Damage(reason) | Failure::Final(reason)) => {
-            (JobResult::failed(reason), None)
-        }
-    };
-    Ok(Action::FinishBackupJob(Box::new(JobEnd {
-        id: job.id,
-        node: job.node.clone(),
-        result,
-        prune,
-        discard,
-        found_damage,
-        found_rival,
-        record,
-    })))
 }

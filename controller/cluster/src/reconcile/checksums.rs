@@ -137,7 +137,7 @@ pub(super) fn lost_sectors(volume: &Volume, observed: &Observations) -> Option<A
 fn snapshot_results(volume: &Volume, observed: &Observations) -> impl Iterator<Item = Action> {
     volume.snapshot_checks.iter().filter_map(|check| {
         let report = observed.snapshot_replica(&check.node, check.snapshot, check.replica)?;
-        let state = checksums::snapshot_state(Some(check), report);
+        let state = checksums::snapshot_state(Some(check), report, !observed.lacks_checksums(&check.node));
         (state != check.state).then_some(Action::SnapshotChecked(SnapshotChecked {
             snapshot: check.snapshot,
             replica: check.replica,
@@ -176,7 +176,7 @@ async fn new_snapshot_damage(
                     replica,
                     expect: None,
                     rate,
-                    state: checksums::snapshot_state(None, report),
+                    state: checksums::snapshot_state(None, report, true),
                     unverified: false,
                 }));
             }

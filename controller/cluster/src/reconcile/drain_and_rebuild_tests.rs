@@ -155,6 +155,7 @@ pub(super) fn inventory() -> Vec<placement::Node> {
             replicas: 0,
             overprovision_milli: 1000,
             max_volume: None,
+            is_failing: false,
             report: placement::Report::Space {
                 capacity: 8192,
                 free: 8192,

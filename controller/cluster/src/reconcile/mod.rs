@@ -3,6 +3,7 @@
 //! Each command has its own preconditions, so a deposed leader does no harm. No task keeps state that a new leader
 //! cannot rebuild. To add a task, implement [`Task`] in a new file and list it in `lanes`.
 
+mod backup_result;
 mod backup_retention;
 pub(crate) mod backups;
 mod catalogue_upload;
@@ -87,7 +88,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(index_reload::IndexReload::default()),
         ],
         // A removal waits for disks, which may hang.
-        vec![Box::new(removals::GuardedRemovals)],
+        vec![Box::new(removals::GuardedRemovals::default())],
         vec![Box::new(engine_rollout::EngineRollout::new())],
         vec![Box::new(mirrors::Mirrors::default())],
         // A receiver may hang.

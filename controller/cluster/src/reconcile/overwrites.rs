@@ -12,19 +12,33 @@ use stor_proto::satellite::EngineState;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
+/// Why a job fails that has waited too long for an engine.
+pub(super) const NO_ENGINE: &str = "the volume's engine has not started";
+
 /// Whether the engine to which a running job is bound still has the volume.
 pub(super) async fn has_engine(conn: &mut SqliteConnection, task: &Overwrite) -> sqlx::Result<bool> {
     let volume = load::volume(conn, VolumeId(task.target)).await?;
     Ok(volume.is_some_and(|volume| volume.row.owner.is_some() && volume.row.view.epoch.0 == task.epoch))
 }
 
-/// Returns the node for a queued job, `None` if the job must wait, or the reason why it fails.
+/// What happens next to a queued job.
+pub(super) enum Next {
+    Run(String),
+    /// It waits for something that has a deadline of its own.
+    Wait,
+    /// It waits for its turn to get an engine.
+    Queue,
+    /// It waits for what this names, which may never come.
+    Blocked(&'static str),
+}
+
+/// Returns what happens to a queued job, or the reason why it fails.
 pub(super) async fn node(
     conn: &mut SqliteConnection,
     (id, task): (Uuid, &Overwrite),
     observed: &Observations,
     node_timeout: Duration,
-) -> sqlx::Result<Result<Option<String>, String>> {
+) -> sqlx::Result<Result<Next, String>> {
     let Some(volume) = load::volume(conn, VolumeId(task.target)).await? else {
         return Ok(Err("the volume was deleted".to_owned()));
     };
@@ -36,7 +50,7 @@ pub(super) async fn node(
     if let Some((previous, name)) = unwritten.and_then(|state| state.previous.as_ref()) {
         match snapshot::snapshot(conn, *previous).await? {
             Some(one) if one.phase == SnapshotPhase::Ready => {}
-            Some(one) if one.is_live() => return Ok(Ok(None)),
+            Some(one) if one.is_live() => return Ok(Ok(Next::Wait)),
             other => {
                 let reason = other.map(|one| one.reason).unwrap_or_default();
                 return Ok(Err(format!(
@@ -49,19 +63,24 @@ pub(super) async fn node(
     if volume.grow_to.unwrap_or(row.size) < size {
         return Ok(Err("the resize of the volume was cancelled".to_owned()));
     }
-    if row
-        .in_sync()
-        .filter_map(|id| row.replicas.get(&id))
-        .all(|member| observed.silence(&member.node) >= node_timeout)
-    {
+    let members = || row.in_sync().filter_map(|id| row.replicas.get(&id));
+    if members().all(|member| observed.silence(&member.node) >= node_timeout) {
         return Ok(Err("the nodes of the volume's replicas are offline".to_owned()));
+    }
+    if members().all(|member| !observed.online(&member.node)) {
+        return Ok(Ok(Next::Wait));
+    }
+    if row.size < size {
+        return Ok(Ok(Next::Blocked(
+            "the volume has not grown to the size of the backup",
+        )));
     }
     let Some((node, report)) = row
         .owner
         .as_ref()
         .and_then(|node| Some((node, observed.node(node)?)))
     else {
-        return Ok(Ok(None));
+        return Ok(Ok(Next::Queue));
     };
     if !report.features.contains(Features::MIRRORS) {
         return Ok(Err(
@@ -74,9 +93,9 @@ pub(super) async fn node(
         .is_some_and(|engine| matches!(engine.state(), EngineState::Serving | EngineState::Suspended));
     let stays = volume.attachment.as_ref().is_some_and(|one| !one.detaching);
     // The report of an earlier attempt would be taken for that of the new one.
-    Ok(Ok((is_up
-        && stays
-        && row.size >= size
-        && !report.backup_jobs.contains_key(&id))
-    .then(|| node.clone())))
+    Ok(Ok(if is_up && stays && !report.backup_jobs.contains_key(&id) {
+        Next::Run(node.clone())
+    } else {
+        Next::Blocked(NO_ENGINE)
+    }))
 }

@@ -2,15 +2,19 @@
 //! [removal guard](crate::removal_guard). They run beside the reconciliation passes, which must not wait for a
 //! disk that hangs. A removal without evidence is dropped, and a later pass submits it again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_catalogue::command::{DropSnapshotReplica, PruneSnapshots, RemoveReplica};
+use stor_catalogue::checksums::CheckState;
+use stor_catalogue::command::{DropSnapshotReplica, PruneSnapshots, RemoveReplica, SnapshotChecked};
 use stor_catalogue::row::Volume;
 use stor_catalogue::schedule::{self, Content};
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotReplicaPhase};
 use stor_catalogue::{Action, Outcome, load};
-use stor_replication::ids::ReplicaId;
+use stor_decisions::verdict::snapshot::judge;
+use stor_decisions::verdict::{Doubt, Verdict};
+use stor_replication::ids::{ReplicaId, SnapshotId};
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, ReadView};
@@ -20,6 +24,8 @@ use crate::removal_guard::{self, Evidence, Question, about_replicas, about_snaps
 const MAX_BATCH: usize = 32;
 /// A pass ends after this long without a submission, which clears the record of earlier failures.
 const SUBMISSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of checked snapshots to remember. Beyond that, each may be checked once more.
+const MAX_REMEMBERED: usize = 4096;
 
 /// Whether the command destroys a copy of data that is meant to live on.
 pub(super) fn needs_evidence(action: &Action) -> bool {
@@ -38,8 +44,8 @@ enum Survivor {
     Volume(Volume, ReplicaId),
     /// The snapshot, beside one of the volume's replicas.
     MovedSnapshot(Box<Snapshot>, Volume),
-    /// The newest snapshot of a schedule.
-    NewestSnapshot(Snapshot),
+    /// Snapshots of a volume, each with the expired ones whose place it takes.
+    Successors(Vec<(Snapshot, Vec<SnapshotId>)>, Volume),
 }
 
 impl Survivor {
@@ -71,15 +77,27 @@ impl Survivor {
                 let volume = load::volume(rows, snapshot.volume).await?;
                 volume.map(|volume| Self::MovedSnapshot(Box::new(snapshot), volume))
             }
-            Action::PruneSnapshots(PruneSnapshots { after, .. }) => {
+            Action::PruneSnapshots(PruneSnapshots { after, expired, .. }) => {
                 let series = schedule::series_of(rows, *after).await?;
-                let good = series.iter().filter(|one| one.content == Content::Good);
-                match good.max_by_key(|one| one.planned) {
-                    Some(newest) => snapshot::snapshot(rows, newest.id)
-                        .await?
-                        .map(Self::NewestSnapshot),
-                    None => Some(Self::Unneeded),
+                let mut replaced = BTreeMap::<_, Vec<_>>::new();
+                for one in series
+                    .iter()
+                    .filter(|one| expired.contains(&one.id) && one.content != Content::Empty)
+                {
+                    if let Some(successor) = one.successor(&series) {
+                        replaced.entry(successor.id).or_default().push(one.id);
+                    }
                 }
+                let ids = replaced.keys().copied().collect();
+                let successors = snapshot::snapshots(rows, SnapshotFilter::Listed(&ids)).await?;
+                let Some(first) = successors.first() else {
+                    return Ok(Some(Self::Unneeded));
+                };
+                let volume = load::volume(rows, first.volume).await?;
+                let all = successors
+                    .into_iter()
+                    .filter_map(|one| replaced.remove(&one.id).map(|expired| (one, expired)));
+                volume.map(|volume| Self::Successors(all.collect(), volume))
             }
             _ => None,
         })
@@ -90,24 +108,41 @@ impl Survivor {
             Self::Unneeded => Vec::new(),
             Self::Volume(volume, removed) => about_replicas(volume, &[*removed]),
             Self::MovedSnapshot(snapshot, _) => about_snapshot(snapshot),
-            Self::NewestSnapshot(snapshot) => about_snapshot(snapshot),
+            Self::Successors(all, _) => all.iter().flat_map(|(one, _)| about_snapshot(one)).collect(),
         }
     }
 
-    fn is_usable(&self, evidence: &Evidence) -> bool {
-        match self {
+    /// Returns the part of the removal that the evidence allows.
+    fn permit(&self, evidence: &Evidence, mut action: Action) -> Option<Action> {
+        let is_usable = match self {
             Self::Unneeded => true,
-            Self::Volume(volume, removed) => evidence.volume_survives(volume, &[*removed]),
+            Self::Volume(volume, removed) => evidence.check_removal(volume, &[*removed]).is_ok(),
             Self::MovedSnapshot(snapshot, volume) => {
-                evidence.snapshot_survives(snapshot, |copy| !snapshot.is_surplus(volume, copy))
+                evidence.snapshot_survives(snapshot, Some(volume), |copy| !snapshot.is_surplus(volume, copy))
             }
-            Self::NewestSnapshot(snapshot) => evidence.snapshot_survives(snapshot, |_| true),
-        }
+            // The prune ends in any case, so that it does not hold up those of other volumes. The next run prunes again.
+            Self::Successors(all, volume) => {
+                if let Action::PruneSnapshots(PruneSnapshots { expired, .. }) = &mut action {
+                    for (_, kept) in all
+                        .iter()
+                        .filter(|(one, _)| !evidence.snapshot_is_whole(one, volume))
+                    {
+                        expired.retain(|id| !kept.contains(id));
+                    }
+                }
+                true
+            }
+        };
+        is_usable.then_some(action)
     }
 }
 
 /// The task that waits for submitted removals. It proposes them itself, while it holds the guard's lock.
-pub(super) struct GuardedRemovals;
+#[derive(Debug, Default)]
+pub(super) struct GuardedRemovals {
+    /// The snapshots that have had a check because a removal waits for it.
+    checked: BTreeSet<SnapshotId>,
+}
 
 impl Task for GuardedRemovals {
     fn name(&self) -> &'static str {
@@ -123,39 +158,72 @@ impl Task for GuardedRemovals {
             let submitted = tokio::time::timeout(SUBMISSION_TIMEOUT, cluster.removals.take()).await;
             let mut result = Ok(());
             for batch in submitted.unwrap_or_default().chunks(MAX_BATCH) {
-                result = result.and(remove(cluster, batch).await);
+                result = result.and(self.remove(cluster, batch).await);
             }
             result.map(|()| Vec::new())
         })
     }
 }
 
-async fn remove(cluster: &Cluster, batch: &[(Action, u64)]) -> Result<(), ClusterError> {
-    let (mut view, mut questions) = (cluster.local_read_view().await?, Vec::new());
-    for (action, decided) in batch {
-        questions.extend(
-            Survivor::of(&mut view, action, *decided)
-                .await?
-                .iter()
-                .flat_map(Survivor::questions),
-        );
-    }
-    drop(view);
-    let (evidence, _turn) = removal_guard::acquire(cluster, questions).await;
-    for (action, decided) in batch {
-        // Read again, because an earlier removal may have taken the survivor of this one.
-        let survivor = Survivor::of(&mut cluster.session_read_view().await?, action, *decided).await?;
-        let Some(survivor) = survivor else { continue };
-        let mut action = action.clone();
-        if !survivor.is_usable(&evidence) {
-            tracing::debug!(?action, "keeping data, because no other copy was confirmed");
-            // End the prune, so that it does not hold up those of other volumes. The next run prunes again.
-            let Action::PruneSnapshots(PruneSnapshots { expired, .. }) = &mut action else {
-                continue;
-            };
-            expired.clear();
+impl GuardedRemovals {
+    /// Returns the commands that have a snapshot verified, if the replicas that stay cannot be relied on without that.
+    fn checks(&mut self, cluster: &Cluster, survivor: &Survivor) -> Vec<Action> {
+        let Survivor::MovedSnapshot(snapshot, volume) = survivor else {
+            return Vec::new();
+        };
+        if self.checked.len() >= MAX_REMEMBERED {
+            self.checked.clear();
         }
-        drop(cluster.propose(action).await?);
+        let observed = cluster.observed.snapshot();
+        let copies = judge(snapshot, Some(volume), &observed);
+        let is_due = copies
+            .iter()
+            .any(|one| one.verdict == Verdict::Suspect(Doubt::Unverified))
+            && self.checked.insert(snapshot.id);
+        let check = |replica| {
+            Action::SnapshotChecked(SnapshotChecked {
+                snapshot: snapshot.id,
+                replica,
+                expect: None,
+                rate: cluster.policy.scrub_rate,
+                state: CheckState {
+                    pending: true,
+                    ..CheckState::default()
+                },
+                unverified: false,
+            })
+        };
+        copies
+            .iter()
+            .filter(|_| is_due)
+            .map(|one| check(one.id))
+            .collect()
     }
-    Ok(())
+
+    async fn remove(&mut self, cluster: &Cluster, batch: &[(Action, u64)]) -> Result<(), ClusterError> {
+        let (mut view, mut questions) = (cluster.local_read_view().await?, Vec::new());
+        for (action, decided) in batch {
+            questions.extend(
+                Survivor::of(&mut view, action, *decided)
+                    .await?
+                    .iter()
+                    .flat_map(Survivor::questions),
+            );
+        }
+        drop(view);
+        let (evidence, _turn) = removal_guard::acquire(cluster, questions).await;
+        for (action, decided) in batch {
+            // Read again, because an earlier removal may have taken the survivor of this one.
+            let survivor = Survivor::of(&mut cluster.session_read_view().await?, action, *decided).await?;
+            let Some(survivor) = survivor else { continue };
+            let allowed = survivor.permit(&evidence, action.clone());
+            if allowed.as_ref() != Some(action) {
+                tracing::debug!(?action, "keeping data, because no other copy was confirmed");
+            }
+            for action in allowed.map_or_else(|| self.checks(cluster, &survivor), |action| vec![action]) {
+                drop(cluster.propose(action).await?);
+            }
+        }
+        Ok(())
+    }
 }

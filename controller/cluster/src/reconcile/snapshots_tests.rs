@@ -24,28 +24,20 @@ fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
         node: "s1".into(),
         pool: "sp01".into(),
         phase: SnapshotReplicaPhase::Creating,
-        damaged: false,
+        condition: stor_catalogue::checksums::CopyCondition::default(),
     };
     Snapshot {
         id: SnapshotId(id(100 + n)),
         volume: VolumeId(id(n)),
         volume_name: format!("v{n}"),
-        name: "a".into(),
-        size: 4096,
         phase,
-        reason: String::new(),
         group: id(7),
         group_size: 2,
         committed: false,
         queued: 5,
-        created: String::new(),
         revision: 5,
-        clone: None,
-        clone_created: false,
-        freeze: None,
         replicas: BTreeMap::from([(ReplicaId(0), copy)]),
-        tenant: None,
-        mismatches: None,
+        ..crate::samples::snapshot()
     }
 }
 
@@ -218,7 +210,7 @@ fn two_snapshots(reported: SnapshotReplicaState) -> (Vec<Snapshot>, Volume, Obse
         node: "s2".into(),
         pool: "sp01".into(),
         phase: SnapshotReplicaPhase::Creating,
-        damaged: false,
+        condition: stor_catalogue::checksums::CopyCondition::default(),
     };
     all[0].replicas.insert(ReplicaId(1), creating);
     let report = |n: u128, replica, state: SnapshotReplicaState| SnapshotReplicaStatus {

@@ -2,7 +2,7 @@
 
 use stor_catalogue::load;
 use stor_catalogue::row::Volume;
-use stor_decisions::status;
+use stor_decisions::verdict::is_rolled_back;
 use stor_decisions::wait_clock::Operation;
 
 use crate::cluster::{ClusterError, ReadView};
@@ -22,7 +22,7 @@ pub(super) async fn rolled_back(view: &mut ReadView) -> Result<Vec<Volume>, Clus
         let old = volume
             .row
             .in_sync()
-            .filter(|id| status::is_rolled_back(volume, *id, &view.observations))
+            .filter(|id| is_rolled_back(volume, *id, &view.observations))
             .count();
         volume.row.owner.is_none() && (1..volume.row.in_sync().count()).contains(&old)
     });

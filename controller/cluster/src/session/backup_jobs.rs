@@ -2,10 +2,14 @@
 //! they contain credentials.
 
 use sqlx::SqliteConnection;
-use stor_backup::job::Assignment;
-use stor_catalogue::backup;
+use stor_backup::job::{Assignment, Task};
+use stor_catalogue::{backup, snapshot};
 use stor_proto::Features;
-use stor_proto::satellite::BackupJobs;
+use stor_proto::satellite::{BackupJobs, BackupSources};
+use stor_replication::ids::SnapshotId;
+
+use super::snapshot_sources::{addresses, others};
+use crate::security::attach_tokens::Issuer;
 
 /// Maximum number of restores that a node runs at a time. They do not count against its other jobs.
 const MAX_RESTORES_PER_NODE: u64 = 4;
@@ -13,10 +17,10 @@ const MAX_RESTORES_PER_NODE: u64 = 4;
 /// Loads the jobs that a node must run now.
 pub(super) async fn load(
     conn: &mut SqliteConnection,
-    node: &str,
+    (node, issuer): (&str, Issuer<'_>),
     features: Features,
 ) -> Result<BackupJobs, sqlx::Error> {
-    let mut jobs = Vec::new();
+    let (mut jobs, mut sources) = (Vec::new(), Vec::new());
     for job in backup::jobs_on(conn, node, MAX_RESTORES_PER_NODE).await? {
         // A remote cannot be deleted while it has unfinished jobs.
         let remote = backup::remote(conn, &job.remote)
@@ -25,6 +29,20 @@ pub(super) async fn load(
         // The remote has changed since the assignment, and this satellite would bypass its proxy.
         if remote.spec.has_routing() && !features.contains(Features::MIRRORS) {
             continue;
+        }
+        if let Task::Backup(description) = &job.task
+            && let Some(snapshot) = snapshot::snapshot(conn, SnapshotId(description.snapshot_id)).await?
+            && let Some((own, _)) = snapshot.replicas.iter().find(|(_, copy)| copy.node == node)
+        {
+            sources.push(BackupSources {
+                job: job.id.to_string(),
+                others: Some(others(
+                    &snapshot,
+                    *own,
+                    &addresses(conn, &snapshot).await?,
+                    issuer,
+                )),
+            });
         }
         let assignment = Assignment {
             id: job.id,
@@ -35,5 +53,5 @@ pub(super) async fn load(
         };
         jobs.push(serde_json::to_vec(&assignment).map_err(|error| sqlx::Error::Encode(error.into()))?);
     }
-    Ok(BackupJobs { jobs })
+    Ok(BackupJobs { jobs, sources })
 }

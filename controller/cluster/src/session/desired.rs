@@ -13,9 +13,9 @@ use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use stor_decisions::{drbd_device, freeze};
 use stor_proto::satellite as proto;
-use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{SyncState, VolumeRow};
 
+use super::snapshot_sources::others;
 use super::wire::{self, Addresses};
 use crate::security::attach_tokens::Issuer;
 
@@ -118,16 +118,20 @@ pub(super) async fn load_volumes(
     }))
 }
 
-/// The nodes to which the node's engines and snapshot rebuilds connect.
+/// The nodes to which the node's engines, snapshot rebuilds and checks connect.
 fn peers(node: &str, volumes: &[Volume], snapshots: &[Snapshot]) -> Vec<String> {
     let attached = volumes
         .iter()
         .filter(|one| one.row.owner.as_deref() == Some(node) || one.secondaries.contains_key(node));
     let members = attached.flat_map(|one| one.row.replicas.values().map(|member| &member.node));
+    let checks = volumes.iter().flat_map(|one| &one.snapshot_checks);
+    let checked: BTreeSet<_> = checks.map(|check| check.snapshot).collect();
     let rebuilt = snapshots.iter().filter(|one| {
-        one.replicas
-            .values()
-            .any(|copy| copy.phase == SnapshotReplicaPhase::Creating || copy.damaged)
+        checked.contains(&one.id)
+            || one
+                .replicas
+                .values()
+                .any(|copy| copy.phase == SnapshotReplicaPhase::Creating)
     });
     let sources = rebuilt.flat_map(|one| one.replicas.values().map(|copy| &copy.node));
     let peers: BTreeSet<_> = members.chain(sources).collect();
@@ -170,7 +174,10 @@ async fn add_initial_data(
         });
         if replica.create && replica.in_sync {
             replica.import = imports.get(&replica.volume_id).cloned();
-            if replica.import.is_some() || restoring.contains(&replica.volume_id) {
+            if replica.import.is_some()
+                || restoring.contains(&replica.volume_id)
+                || source.is_some_and(|source| source.awaits_check)
+            {
                 (replica.create, replica.awaits_data) = (false, true);
             }
         }
@@ -201,8 +208,8 @@ fn add_snapshots(
                 may_create: creating && is_new,
                 delete: copy.phase == SnapshotReplicaPhase::Deleting,
                 rebuild: (is_new && one.phase == SnapshotPhase::Ready)
-                    .then(|| rebuild(one, *replica, addresses, issuer)),
-                repair: check.map(|_| rebuild(one, *replica, addresses, issuer)),
+                    .then(|| others(one, *replica, addresses, issuer)),
+                repair: check.map(|_| others(one, *replica, addresses, issuer)),
                 verify: check.map(|check| proto::SnapshotVerification {
                     run: check.run,
                     rate: check.rate,
@@ -226,31 +233,6 @@ fn add_snapshots(
             engine.snapshot_id = one.id.to_string();
             engine.snapshot_hold = one.awaits_commit();
         }
-    }
-}
-
-/// The sources and the token for rebuilding or repairing the replica `target` of a snapshot.
-fn rebuild(
-    snapshot: &Snapshot,
-    target: ReplicaId,
-    addresses: &Addresses,
-    issuer: Issuer<'_>,
-) -> proto::SnapshotRebuild {
-    let ready = snapshot
-        .replicas
-        .iter()
-        .filter(|(replica, copy)| **replica != target && copy.phase == SnapshotReplicaPhase::Ready);
-    let sources = ready.filter_map(|(replica, copy)| {
-        Some(proto::RebuildSource {
-            replica: replica.0,
-            address: addresses.get(&copy.node)?.clone(),
-            node: copy.node.clone(),
-        })
-    });
-    proto::SnapshotRebuild {
-        size_bytes: snapshot.size,
-        sources: sources.collect(),
-        attach_token: issuer.snapshot_token(snapshot.id).bytes().to_vec(),
     }
 }
 

@@ -16,6 +16,7 @@ mod engine_changes;
 mod limits;
 pub(crate) mod notify;
 mod publisher;
+pub(crate) mod snapshot_sources;
 mod status;
 mod targets;
 #[cfg(test)]

@@ -134,7 +134,7 @@ impl<'a> Publisher<'a> {
             Update::NodeDeleted => return Err(Status::not_found(format!("node {} was deleted", self.node))),
         };
         if self.runs_backups {
-            let jobs = backup_jobs::load(view.rows(), self.node, self.features)
+            let jobs = backup_jobs::load(view.rows(), (self.node, issuer), self.features)
                 .await
                 .map_err(failed)?;
             if self.sent_jobs.as_ref() != Some(&jobs) {

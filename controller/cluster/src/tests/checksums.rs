@@ -169,6 +169,7 @@ async fn snapshot_damage_outlasts_a_restart_of_its_node() {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_fields, reason = "the test is about the recorded count")]
 async fn pool_errors_add_up_across_restarts_and_stay_cleared() {
     let mut c = with_volume().await;
     let revision = load::pool(&mut c.conn, "sp01", "s1")
@@ -214,5 +215,48 @@ async fn pool_errors_add_up_across_restarts_and_stay_cleared() {
                 .errors,
             total
         );
+    }
+}
+
+#[tokio::test]
+async fn replica_of_a_repeated_snapshot_is_no_source_after_its_disk_has_left_the_in_sync_set() {
+    for (is_repeated, expected) in [(false, &[0, 1][..]), (true, &[0])] {
+        let mut c = attached().await;
+        c.run(Action::RaiseFeatureVersion {
+            to: stor_catalogue::feature_version::NEWEST,
+        })
+        .await
+        .unwrap();
+        c.run(create_snapshots(1, "a", &[1])).await.unwrap();
+        if is_repeated {
+            let crash = Change::Detach {
+                expect: Epoch(1),
+                clean: false,
+                milestone: Milestone(0),
+            };
+            c.run(change_of(1, crash)).await.unwrap();
+            c.run(Action::Attach(attach(1, "k1", 1))).await.unwrap();
+        }
+        let expect = c.volume("v1").await.row.view;
+        c.run(ready(of(1, 1), 1, expect)).await.unwrap();
+        let members = vec![(ReplicaId(1), EjectReason::Unreachable)];
+        c.run(change_of(
+            1,
+            Change::Remove {
+                expect,
+                members,
+                milestone: Milestone(0),
+            },
+        ))
+        .await
+        .unwrap();
+
+        let snapshot = stor_catalogue::snapshot::snapshot(&mut c.conn, of(1, 1))
+            .await
+            .unwrap()
+            .unwrap();
+        let observed = Observations::new([].into(), Instant::now());
+        let readers = stor_decisions::verdict::snapshot::readers(&snapshot, None, &observed);
+        assert_eq!(readers.iter().map(|one| one.id.0).collect::<Vec<_>>(), expected);
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of changing a volume's class: the catalogue row and the resulting replica changes.
 
 use stor_decisions::placement::{self, Report, Step, plan_class_change};
+use stor_decisions::verdict::Verdict;
 
 use super::*;
 
@@ -32,6 +33,7 @@ pub(super) fn node(name: &str, tags: &[&str]) -> placement::Node {
         replicas: 0,
         overprovision_milli: 1_000,
         max_volume: None,
+        is_failing: false,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 90 * GIB,
@@ -78,7 +80,7 @@ async fn class_change_updates_the_row_and_plans_replica_changes() {
         let steps = plan_class_change(
             &volume,
             &class(replicas, tag),
-            &volume.row.in_sync().collect(),
+            &volume.row.in_sync().map(|id| (id, Verdict::Good)).collect(),
             &nodes,
         )
         .map_err(|rejection| rejection.possible)?;

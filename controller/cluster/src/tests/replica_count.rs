@@ -2,6 +2,7 @@
 
 use stor_catalogue::row::Volume;
 use stor_decisions::placement::{Node, Step, add_planned_replica, plan_replica_count};
+use stor_decisions::verdict::Verdict;
 use stor_replication::volume_row::SyncState;
 
 use super::class_change::{class, node};
@@ -32,7 +33,12 @@ fn steps(volume: &Volume, count: usize, nodes: &[Node]) -> String {
             .iter()
             .any(|node| node.online && node.name == volume.row.replicas[id].node)
     };
-    let usable = volume.row.in_sync().filter(online).collect();
+    let usable = volume
+        .row
+        .in_sync()
+        .filter(online)
+        .map(|id| (id, Verdict::Good))
+        .collect();
     let steps = plan_replica_count(volume, None, count, &usable, nodes).unwrap();
     let summary = steps.iter().map(|step| match step {
         Step::Place(placement, _) => format!("+{}", placement.node),

@@ -48,7 +48,7 @@ const ROW_CHANGES: &[&str] = &[
     "UPDATE scrubs SET open = 1",
     "DELETE FROM snapshot_copies WHERE replica = 1",
     "UPDATE snapshot_copies SET phase = 'creating' WHERE replica = 1",
-    "INSERT INTO snapshot_copies SELECT id, 2, 's3', 'sp01', 'ready' FROM snapshots",
+    "INSERT INTO snapshot_copies SELECT id, 2, 's3', 'sp01', 'ready', 0, 0 FROM snapshots",
 ];
 
 type Reports = BTreeMap<&'static str, Status>;

@@ -229,6 +229,7 @@ impl NodeReport {
         }
         for copy in changed {
             if let Some(key) = key(&copy.snapshot_id, copy.replica) {
+                #[expect(clippy::disallowed_fields, reason = "it is recorded for the verdicts")]
                 set_member(&mut self.damaged_copies, key, copy.damaged_sectors > 0);
                 missing_changed |= self.copies.insert(key, copy).as_deref().is_some_and(is_missing);
             }

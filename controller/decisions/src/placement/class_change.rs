@@ -1,7 +1,7 @@
 //! Planning of a class change. Replicas that satisfy the new rules stay, the others are replaced, and surplus
 //! replicas are removed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use stor_catalogue::command::{Placement, StoredClassSpec};
 use stor_catalogue::row::{ReplicaLocation, ReplicaPhase, Volume};
@@ -10,6 +10,7 @@ use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState};
 
 use super::place_additional;
 use super::{Node, PlacementSpec, Rejection, ReplicaConstraints, inventory, reserve, single_placement};
+use crate::verdict::Verdict;
 
 /// One step of a change of a volume's class or replica count.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,7 +25,7 @@ pub enum Step {
 pub fn plan_class_change(
     volume: &Volume,
     class: &StoredClassSpec,
-    usable: &BTreeSet<ReplicaId>,
+    usable: &BTreeMap<ReplicaId, Verdict>,
     nodes: &[Node],
 ) -> Result<Vec<Step>, Rejection> {
     let spec = inventory::placement_spec(&volume.spec, Some(class));
@@ -34,14 +35,15 @@ pub fn plan_class_change(
     };
     let replicas = volume.row.replicas.iter();
     let mut replicas: Vec<_> = replicas.filter(|(id, member)| !is_leaving(id, member)).collect();
-    // Prefer to keep usable replicas, then other in-sync ones, and among them those on available nodes.
+    // Prefer to keep the best usable replicas, then other in-sync ones, and among them those on available nodes.
     let is_available = |member: &ReplicaEntry| {
         let node = nodes.iter().find(|node| node.name == member.node);
         node.is_some_and(|node| node.online && node.excluded.is_none())
     };
     replicas.sort_by_key(|(id, member)| {
         (
-            !usable.contains(id),
+            !usable.contains_key(*id),
+            usable.get(*id).copied(),
             member.state != SyncState::InSync,
             !is_available(member),
         )

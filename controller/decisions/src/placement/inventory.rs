@@ -72,6 +72,7 @@ fn pool(row: &row::Pool, tenants: &[Tenant], observed: &Observations) -> Pool {
         replicas: row.replicas,
         overprovision_milli: row.spec.overprovision_milli,
         max_volume: last.map(|report| report.max_volume_bytes).filter(|max| *max > 0),
+        is_failing: crate::verdict::is_failing(row),
         report: match report {
             None => Report::None,
             Some(report) if !report.error.is_empty() => Report::Failed(report.error.clone()),

@@ -116,6 +116,8 @@ pub struct Pool {
     pub overprovision_milli: u64,
     /// The largest replica that the pool can hold, if its node has reported a limit.
     pub max_volume: Option<u64>,
+    /// Its disk may be failing, so it is chosen last.
+    pub is_failing: bool,
     /// The pool state that its node reports.
     pub report: Report,
 }

@@ -20,9 +20,10 @@ pub(super) struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// The sort key, most significant criterion first. Lower is better.
-    pub(super) fn load(&self) -> (bool, bool, bool, u64, u64) {
+    pub(super) fn load(&self) -> (bool, bool, bool, bool, u64, u64) {
         (
             self.node.unreachable,
+            self.pool.is_failing,
             self.avoided,
             !self.has_data,
             self.fill,
@@ -38,7 +39,7 @@ impl Candidate<'_> {
 
 /// Chooses the best set of pools, or a smaller set if none has the requested size. With `together`, it
 /// prefers the group that can hold all replicas. Ties go to the group named in `near`, then to groups with
-/// reachable nodes, with the data, with the emptiest pools, and with the fewest replicas.
+/// reachable nodes, with sound disks, with the data, with the emptiest pools, and with the fewest replicas.
 pub(super) fn choose<'c, 'a>(spec: &PlacementSpec, admitted: &'c [Candidate<'a>]) -> Vec<&'c Candidate<'a>> {
     let mut groups: BTreeMap<&str, Vec<&Candidate<'a>>> = BTreeMap::new();
     for candidate in admitted {
@@ -59,6 +60,7 @@ pub(super) fn choose<'c, 'a>(spec: &PlacementSpec, admitted: &'c [Candidate<'a>]
             (
                 elsewhere,
                 sum(|one| u64::from(one.node.unreachable)),
+                sum(|one| u64::from(one.pool.is_failing)),
                 without_data,
                 sum(|one| one.fill),
                 sum(|one| one.pool.replicas),
@@ -126,5 +128,8 @@ pub(super) fn reason_not_chosen(
         enough,
         "an eligible pool is skipped only because of a rule or because enough pools were chosen"
     );
+    if candidate.pool.is_failing {
+        return "not needed: its disk may be failing".into();
+    }
     "not needed: other pools rank higher".into()
 }

@@ -2,7 +2,7 @@
 //!
 //! A move in progress counts as one replica, and both of its ends are kept or removed together.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use stor_catalogue::command::StoredClassSpec;
 use stor_catalogue::row::Volume;
@@ -14,6 +14,7 @@ use super::{
     Node, PlacementSpec, Rejection, ReplicaConstraints, Step, add_planned_replica, place_additional,
     placement_spec, reserve, single_placement,
 };
+use crate::verdict::Verdict;
 
 /// The replicas that are neither being removed nor being replaced.
 pub fn staying_replicas(volume: &Volume) -> Vec<ReplicaId> {
@@ -38,7 +39,7 @@ pub fn plan_replica_count(
     volume: &Volume,
     class: Option<&StoredClassSpec>,
     count: usize,
-    usable: &BTreeSet<ReplicaId>,
+    usable: &BTreeMap<ReplicaId, Verdict>,
     nodes: &[Node],
 ) -> Result<Vec<Step>, Rejection> {
     let staying = staying_replicas(volume);
@@ -92,6 +93,7 @@ struct Drawbacks {
     offline: bool,
     never_in_sync: bool,
     violates_rules: bool,
+    verdict: Option<Verdict>,
     /// Its node is cordoned or being evacuated.
     excluded: bool,
     /// The volume is not attached on its node.
@@ -104,7 +106,7 @@ fn surplus(
     spec: &PlacementSpec,
     mut candidates: Vec<ReplicaId>,
     count: usize,
-    usable: &BTreeSet<ReplicaId>,
+    usable: &BTreeMap<ReplicaId, Verdict>,
     nodes: &[Node],
 ) -> Vec<ReplicaId> {
     let node_of = |id: ReplicaId| {
@@ -117,11 +119,12 @@ fn surplus(
         let pool = volume.locations.get(&id).map_or("", |location| &location.pool);
         let node = node_of(id);
         Drawbacks {
-            unusable: !ends.iter().any(|id| usable.contains(id)),
+            unusable: !ends.iter().any(|id| usable.contains_key(id)),
             out_of_sync: members().all(|member| member.state != SyncState::InSync),
             offline: node.is_none_or(|node| !node.online),
             never_in_sync: members().all(ReplicaEntry::is_new),
             violates_rules: node.is_none_or(|node| !fits(spec, node, pool, kept)),
+            verdict: ends.iter().filter_map(|id| usable.get(id).copied()).min(),
             excluded: node.is_none_or(|node| node.excluded.is_some()),
             remote: node.is_none_or(|node| volume.row.owner.as_ref() != Some(&node.name)),
         }

@@ -17,6 +17,7 @@ fn pool(name: &str) -> Pool {
         replicas: 0,
         overprovision_milli: 2_000,
         max_volume: None,
+        is_failing: false,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 80 * GIB,
@@ -292,7 +293,7 @@ fn replicas_are_placed_only_on_requested_nodes() {
         node: "s1".into(),
         pool: "sp01".into(),
         phase: SnapshotReplicaPhase::Ready,
-        damaged: false,
+        condition: stor_catalogue::checksums::CopyCondition::default(),
     };
     let restored = |names| {
         let initial = place_from_snapshot(&on(names), &[(ReplicaId(7), &copy)], &nodes).unwrap();
@@ -327,7 +328,7 @@ fn restored_volume_starts_at_snapshot_and_moves_to_required_pools() {
         node: node.into(),
         pool: "sp01".into(),
         phase: SnapshotReplicaPhase::Ready,
-        damaged: false,
+        condition: stor_catalogue::checksums::CopyCondition::default(),
     });
     let copies: Vec<(ReplicaId, &SnapshotReplica)> = (7..).map(ReplicaId).zip(&copies).collect();
     // For each replica: its node and pool, its source snapshot replica, and the replica that it replaces.
@@ -427,7 +428,16 @@ fn class_change_keeps_the_online_replica() {
         nodes[offline_index].online = false;
         let removed = ReplicaId(u32::try_from(offline_index).unwrap());
         assert_eq!(
-            plan_class_change(&volume, &class, &volume.row.in_sync().collect(), &nodes),
+            plan_class_change(
+                &volume,
+                &class,
+                &volume
+                    .row
+                    .in_sync()
+                    .map(|id| (id, crate::verdict::Verdict::Good))
+                    .collect(),
+                &nodes
+            ),
             Ok(vec![Step::Remove(removed)])
         );
     }
@@ -440,7 +450,7 @@ fn clone_on(spec: &PlacementSpec, nodes: &[Node]) -> (Vec<String>, bool) {
         node: node.into(),
         pool: "sp01".into(),
         phase: SnapshotReplicaPhase::Ready,
-        damaged: false,
+        condition: stor_catalogue::checksums::CopyCondition::default(),
     });
     let copies = [(ReplicaId(0), &copies[0]), (ReplicaId(1), &copies[1])];
     let initial = place_from_snapshot(spec, &copies, nodes).unwrap();

@@ -1,13 +1,15 @@
 //! Retention by count and by calendar period in the schedule's time zone.
 //!
 //! The rules count only good snapshots, and only periods that have one. They do not use the current time, so
-//! neither a series of failed runs nor a wrong clock makes a snapshot expire.
+//! neither a series of failed runs nor a wrong clock makes a snapshot expire. A damaged snapshot takes no good
+//! one's place. It does not expire early either, because it may be repaired. Backups follow the same rules.
 
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
-use stor_catalogue::command::StoredScheduleSpec;
+use jiff::tz::TimeZone;
+use stor_catalogue::command::{Retention, StoredScheduleSpec};
 use stor_catalogue::schedule::{Content, OwnedSnapshot};
 use stor_replication::ids::SnapshotId;
 
@@ -20,9 +22,25 @@ pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<Snaps
     let Ok(zone) = super::zone::of(spec) else {
         return Vec::new();
     };
-    let retention = spec.retention;
-    let good = || series.iter().filter(|snapshot| snapshot.content == Content::Good);
-    let mut kept: BTreeSet<SnapshotId> = good()
+    let is_damaged = |one: &OwnedSnapshot| matches!(one.content, Content::Damaged(_));
+    let counted = |with_damaged| {
+        series
+            .iter()
+            .filter(move |one| one.content == Content::Good || with_damaged && is_damaged(one))
+    };
+    let [good, any] = [false, true]
+        .map(|with_damaged| kept(&counted(with_damaged).collect::<Vec<_>>(), spec.retention, &zone));
+    let is_expired = |one: &&OwnedSnapshot| {
+        let kept = if is_damaged(one) { &any } else { &good };
+        !kept.contains(&one.id) && one.successor(series).is_some()
+    };
+    series.iter().filter(is_expired).map(|one| one.id).collect()
+}
+
+/// The snapshots that the rules keep if they count these, which are ordered newest first.
+fn kept(counted: &[&OwnedSnapshot], retention: Retention, zone: &TimeZone) -> BTreeSet<SnapshotId> {
+    let mut kept: BTreeSet<SnapshotId> = counted
+        .iter()
         .take(retention.last.into())
         .map(|snapshot| snapshot.id)
         .collect();
@@ -35,24 +53,18 @@ pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<Snaps
     ];
     for (count, period) in rules {
         let mut seen = BTreeSet::new();
-        let newest_of_period = good().filter(|snapshot| {
+        let newest_of_period = counted.iter().filter(|snapshot| {
             let time = Timestamp::from_second(snapshot.planned).ok();
             seen.insert(time.map(|time| period(zone.to_datetime(time).date())))
         });
         kept.extend(newest_of_period.take(count.into()).map(|snapshot| snapshot.id));
     }
-    let is_expired =
-        |snapshot: &&OwnedSnapshot| !kept.contains(&snapshot.id) && snapshot.is_superseded(series);
-    series
-        .iter()
-        .filter(is_expired)
-        .map(|snapshot| snapshot.id)
-        .collect()
+    kept
 }
 
 #[cfg(test)]
 mod tests {
-    use stor_catalogue::command::Retention;
+    use stor_catalogue::checksums::Loss;
 
     use super::*;
     use crate::samples::at;
@@ -122,17 +134,28 @@ mod tests {
     #[test]
     fn only_good_snapshots_displace_data() {
         use Content::{Empty, Good, Pending, Uncertain};
+        let lacks = |sectors: &[u64]| {
+            Content::Damaged(Loss::listed(sectors.iter().copied().collect()).unwrap_or_default())
+        };
         // One snapshot each year, newest first, with the positions of those that expire.
         for (contents, positions) in [
             (&[Pending, Good, Good][..], &[][..]),
             (&[Empty, Empty, Empty, Good, Good], &[1, 2]),
             (&[Empty, Uncertain, Good], &[]),
             (&[Good, Uncertain, Pending, Good, Good], &[1, 4]),
+            (
+                &[lacks(&[1]), lacks(&[1]), lacks(&[1]), Good, Good, Good],
+                &[2, 5],
+            ),
+            // Only the oldest has sector 2, and an unknown loss may include any sector.
+            (&[lacks(&[1, 2]), lacks(&[1, 2]), lacks(&[1])], &[]),
+            (&[lacks(&[]), lacks(&[]), lacks(&[])], &[]),
+            (&[Good, lacks(&[]), lacks(&[]), Good, Good], &[2, 4]),
         ] {
             let series: Vec<_> = (1..10)
                 .rev()
                 .zip(contents)
-                .map(|(year, content)| snapshot(year * 366 * 86_400, *content))
+                .map(|(year, content)| snapshot(year * 366 * 86_400, content.clone()))
                 .collect();
             let expected: Vec<_> = positions
                 .iter()

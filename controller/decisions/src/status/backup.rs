@@ -85,6 +85,7 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             .map_or(BackupJobState::Done, |_| BackupJobState::Failed);
         (job.read_bytes, job.uploaded_bytes) = (result.read_bytes, result.uploaded_bytes);
         job.downloaded_bytes = result.downloaded_bytes.unwrap_or(0);
+        job.unverified = result.unverified;
         (job.reason, job.finished) = (result.error, Some(result.finished));
     } else {
         let is_current =
@@ -129,8 +130,9 @@ pub(super) fn checks(damaged: &[Damage]) -> impl Iterator<Item = Check> {
         let tenant = backup.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}"));
         let arguments = format!("{backup} --remote {remote}{}", tenant.unwrap_or_default());
         let remedy = format!(
-            "make a backup with a new name, which repairs what it can, and run storctl backup verify \
-             {arguments}; if that fails, run storctl backup delete {arguments} --yes"
+            "make a backup with a new name, which repairs what it can; storctl backup list --remote {remote} shows \
+             those that stay damaged; check one with storctl backup verify {arguments}, or delete it: storctl \
+             backup delete {arguments} --yes"
         );
         let object = format!("remote/{remote}");
         Some(check(

@@ -3,16 +3,15 @@
 use stor_api::objects::{Check, ChecksumState, ChecksumStatus, DamagedSnapshot, Severity};
 use stor_catalogue::checksums::{ChecksumPhase, MAX_LOST_SECTORS, format_sectors};
 use stor_catalogue::row::{Pool, Volume};
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::Snapshot;
 use stor_proto::satellite::ChecksumMode;
 
 use super::health::{StatusInputs, check};
 use super::volume::percent;
 use crate::checksums::{confirmation_obstacle, damage, of_replica, phase, serving_engine};
 use crate::observed::Observations;
-
-/// From this many damaged sectors, a pool is reported. Healthy disks also lose a sector now and then.
-const REPEATED_ERRORS: u64 = 3;
+use crate::verdict::snapshot::judge;
+use crate::verdict::{Defect, Verdict, is_failing};
 
 pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus {
     let mut status = ChecksumStatus::default();
@@ -75,7 +74,12 @@ pub(super) fn work(volume: &Volume, observed: &Observations) -> Option<String> {
 pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
     let mut checks: Vec<_> = inputs.pool_rows.iter().filter_map(failing_pool).collect();
     checks.extend(volume_checks(inputs.rows, inputs.observed));
-    checks.extend(inputs.snapshots.iter().filter_map(damaged_snapshot));
+    checks.extend(
+        inputs
+            .snapshots
+            .iter()
+            .filter_map(|one| damaged_snapshot(one, inputs.observed)),
+    );
     checks
 }
 
@@ -116,41 +120,48 @@ fn inherited_mismatch(volume: &Volume) -> Option<Check> {
     ))
 }
 
-fn damaged_snapshot(snapshot: &Snapshot) -> Option<Check> {
-    let ready = || {
-        snapshot
-            .replicas
-            .values()
-            .filter(|copy| copy.phase == SnapshotReplicaPhase::Ready)
-    };
-    let nodes: Vec<_> = ready()
-        .filter(|copy| copy.damaged)
-        .map(|copy| copy.node.as_str())
-        .collect();
-    if nodes.is_empty() {
-        return None;
+/// Describes the damage of a snapshot, as the predicate of a sentence.
+pub(super) fn snapshot_damage(snapshot: &Snapshot, observed: &Observations) -> Option<String> {
+    let mut damaged = judge(snapshot, None, observed);
+    damaged.retain(|one| one.verdict == Verdict::Damaged(Defect::Sectors));
+    let nodes: Vec<_> = damaged.iter().map(|one| one.copy.node.as_str()).collect();
+    match (snapshot.inherited_loss.len() as u64, nodes.is_empty()) {
+        (_, false) => Some(format!("damaged on {}", nodes.join(" and "))),
+        (0, true) => None,
+        (lost, true) => Some(format!(
+            "damaged: its volume had lost {} when it was taken",
+            format_sectors(lost)
+        )),
     }
-    let name = snapshot.full_name();
-    let severity = if nodes.len() == ready().count() {
-        Severity::Error
+}
+
+fn damaged_snapshot(snapshot: &Snapshot, observed: &Observations) -> Option<Check> {
+    let (damage, name) = (snapshot_damage(snapshot, observed)?, snapshot.full_name());
+    let (severity, remedy) = if snapshot.loss().is_some() {
+        (
+            Severity::Error,
+            format!(
+                "use another snapshot; unless an offline node has a good copy, delete this one: storctl snapshot delete {name}"
+            ),
+        )
     } else {
-        Severity::Warning
+        (
+            Severity::Warning,
+            "it is repaired automatically while a node with a good copy is online".to_owned(),
+        )
     };
-    let remedy = format!(
-        "it is repaired automatically while a node with a good copy is online; if there is none, delete it: storctl \
-         snapshot delete {name}"
-    );
     Some(check(
         "SNAPSHOT_DAMAGED",
         severity,
-        format!("snapshot {name} is damaged on {}", nodes.join(" and ")),
+        format!("snapshot {name} is {damage}"),
         format!("snapshot/{name}"),
         &remedy,
     ))
 }
 
+#[expect(clippy::disallowed_fields, reason = "the count is only shown")]
 fn failing_pool(pool: &Pool) -> Option<Check> {
-    if pool.errors.errors < REPEATED_ERRORS {
+    if !is_failing(pool) {
         return None;
     }
     let (name, node) = (&pool.spec.name, &pool.spec.node);

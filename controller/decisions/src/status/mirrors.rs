@@ -143,6 +143,14 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
             format!("has {age}{reason}"),
             remedy,
         )
+    } else if mirror.reason.is_some() {
+        let remedy = format!("fix the cause; the step is retried, see storctl mirror describe {name}");
+        (
+            "MIRROR_FAILING",
+            Severity::Warning,
+            format!("cannot go on{reason}"),
+            remedy,
+        )
     } else if mirror.warnings.iter().any(|warning| warning == UNSCHEDULED) {
         let remedy = format!(
             "create or resume a schedule with --remote {}, or run storctl mirror delete {name}",

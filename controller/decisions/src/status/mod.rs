@@ -39,4 +39,4 @@ pub use targets::target;
 pub use tenant::tenant_status;
 pub use tombstone::tombstone;
 pub use volume::{replicas, user_attachments, volume, volume_details, volume_health};
-pub use waits::{is_rolled_back, scan_waits};
+pub use waits::scan_waits;

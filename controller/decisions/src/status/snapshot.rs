@@ -62,8 +62,8 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
         let copying = copies.iter().any(|copy| copy.state == State::Copying);
         let suffix = if copying { "; it is being copied" } else { "" };
         format!("{count} of {wanted} replicas {condition}{suffix}")
-    } else if ready && let Some(copy) = one.replicas.values().find(|copy| copy.damaged) {
-        format!("damaged on {}", copy.node)
+    } else if ready && let Some(damage) = super::checksums::snapshot_damage(one, observed) {
+        damage
     } else if ready && let Some(mismatches) = one.describe_mismatches() {
         mismatches
     } else {

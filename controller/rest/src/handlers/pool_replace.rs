@@ -78,7 +78,10 @@ pub(super) async fn replace(
     {
         reject_data_loss(volume, &replicas_in(volume, &row), &evidence, options.into())?;
     }
-    let is_lost = |one: &&Snapshot| !evidence.snapshot_survives(one, |copy| !copy.is_at(&node, &name));
+    let is_lost = |one: &&Snapshot| {
+        let volume = volumes.iter().find(|volume| volume.row.volume == one.volume);
+        !evidence.snapshot_survives(one, volume, |copy| !copy.is_at(&node, &name))
+    };
     if let Some(lost) = snapshots.iter().find(is_lost).filter(|_| !options.force) {
         return Err(explain_rejection(Rejected::InUse {
             object: Object::new(Kind::Pool, format!("{name} on {node}")),

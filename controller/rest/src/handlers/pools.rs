@@ -62,7 +62,9 @@ fn to_api(ctx: &Context, row: &row::Pool, nodes: &[row::Node], view: &ReadView) 
         (pool.promised_bytes, pool.replicas) = (0, 0);
     } else {
         details.full_in_seconds = io::full_in_seconds(ctx, pool);
-        (details.checksum_errors, details.checksum_repairs) = (row.errors.errors, row.errors.repairs);
+        #[expect(clippy::disallowed_fields, reason = "the count is only shown")]
+        let errors = row.errors.errors;
+        (details.checksum_errors, details.checksum_repairs) = (errors, row.errors.repairs);
         details.last_checksum_error.clone_from(&row.errors.last);
     }
     details

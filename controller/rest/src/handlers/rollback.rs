@@ -13,7 +13,7 @@ use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
-use stor_cluster::operations::rollback::{draft, usable_sources};
+use stor_cluster::operations::rollback::{adds_damage, draft, usable_sources};
 use stor_decisions::recovery;
 use stor_replication::ids::ReplicaId;
 
@@ -39,8 +39,9 @@ pub(super) async fn begin(
     if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
         return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
     }
-    let sources = usable_sources(&row, &snapshot, &view.observations);
-    if !sources.is_empty() && sources.values().all(|copy| copy.damaged) {
+    let observed = view.observations.clone();
+    let sources = usable_sources(&row, &snapshot, &observed);
+    if adds_damage(&row, &snapshot, &observed) {
         let title = format!("cannot roll back to snapshot {volume}@{name}");
         return Err(Failure::conflict("not-ready", title)
             .because("Every available replica of it is damaged, and the volume's current data would be lost.")

@@ -6,9 +6,11 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use stor_api::objects::{SnapshotBlocks, SnapshotPart};
 use stor_api::problem::Problem;
-use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_snapshot;
+use stor_decisions::observed::Observations;
+use stor_decisions::verdict::snapshot::readers;
 use stor_proto::satellite::FindChangedBlocks;
 use stor_replication::ids::ReplicaId;
 
@@ -63,7 +65,7 @@ pub(super) async fn blocks(
             snapshot.size
         )));
     }
-    let locations = scan_locations(&snapshot, base.as_ref(), |node| observed.online(node));
+    let locations = scan_locations(&snapshot, base.as_ref(), &observed);
     let mut detail = "No online node has a replica of the snapshot.".to_owned();
     for (node, replica, base_replica) in locations {
         let request = FindChangedBlocks {
@@ -97,28 +99,26 @@ pub(super) async fn blocks(
         .remedy("bring a node with a replica of the snapshot online"))
 }
 
-/// Returns the locations on online nodes where one pool has ready replicas of both the snapshot and its base.
+/// Returns the locations on online nodes where one pool has replicas of both the snapshot and its base, the best first.
 fn scan_locations<'a>(
     snapshot: &'a Snapshot,
     base: Option<&'a Snapshot>,
-    online: impl Fn(&str) -> bool,
+    observed: &'a Observations,
 ) -> Vec<(&'a str, ReplicaId, Option<ReplicaId>)> {
-    let ready = |copy: &&SnapshotReplica| copy.phase == SnapshotReplicaPhase::Ready && online(&copy.node);
+    let bases = base.map(|base| readers(base, None, observed));
     let mut locations = Vec::new();
-    for (replica, copy) in snapshot.replicas.iter().filter(|(_, copy)| ready(copy)) {
-        let same_pool = |other: &&SnapshotReplica| other.node == copy.node && other.pool == copy.pool;
-        let base_replica = match base {
-            None => None,
-            Some(base) => {
-                let found = base
-                    .replicas
-                    .iter()
-                    .find(|(_, other)| ready(other) && same_pool(other));
-                let Some((replica, _)) = found else { continue };
-                Some(*replica)
+    for one in readers(snapshot, None, observed)
+        .iter()
+        .filter(|one| one.is_online)
+    {
+        let node = one.copy.node.as_str();
+        match &bases {
+            None => locations.push((node, one.id, None)),
+            Some(bases) => {
+                let beside = bases.iter().find(|base| base.copy.is_at(node, &one.copy.pool));
+                locations.extend(beside.map(|base| (node, one.id, Some(base.id))));
             }
-        };
-        locations.push((copy.node.as_str(), *replica, base_replica));
+        }
     }
     locations
 }

@@ -228,6 +228,9 @@ pub struct BackupJob {
     /// Bytes that were downloaded.
     #[serde(default)]
     pub downloaded_bytes: u64,
+    /// The backup has read data that no replica of the snapshot can verify, although the volume has checksums.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified: bool,
     /// Why the job waits, retries or has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

@@ -1,5 +1,7 @@
 //! The blocking part of a backup: reading, hashing, compressing and encrypting chunks.
 
+use std::io;
+
 use bytes::Bytes;
 
 use crate::data::Source;
@@ -41,7 +43,11 @@ pub(super) fn read(
             |reason: String| Error::local(format!("cannot read the snapshot at offset {start}: {reason}"));
         let data = source
             .read_at(start, length)
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| match error.kind() {
+                // The source names the sector and the remedy, and the local disk may be fine.
+                io::ErrorKind::InvalidData => Error::local(error).with_remedy(""),
+                _ => failed(error.to_string()),
+            })?;
         if data.len() != length {
             return Err(failed(format!("got {} of {length} bytes", data.len())));
         }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::harness::{Disk, Image, MIB, Snapshot, Target, files, flip_byte};
 use crate::backup::Tuning;
 use crate::format::CHUNK_SIZE;
-use crate::job::{Deletion, Summary};
+use crate::job::{Deletion, Findings, Summary};
 use crate::{ErrorKind, Query, Run};
 
 async fn backed_up(passphrase: Option<&str>) -> (Target, Snapshot) {
@@ -47,10 +47,39 @@ async fn corrupt_chunk_is_found_and_the_next_backup_repairs_both_backups() {
             snapshot.verify(repository).await.unwrap();
             snapshot.assert_restores(repository).await;
         }
+        let findings = Findings::of(repository, &first.description(), &progress)
+            .await
+            .unwrap();
+        assert_eq!((findings.damaged.len(), findings.cleared.len()), (0, 1));
         first.delete(repository).await.unwrap();
         assert!(target.objects("damage").is_empty() && target.objects("repairs").is_empty());
         second.assert_restores(repository).await;
     }
+}
+
+#[tokio::test]
+async fn damage_reaches_exactly_the_backups_that_need_the_chunk() {
+    let (target, first) = backed_up(None).await;
+    let repository = &target.repository;
+    let second = first.next(|image| image.write(2, [1030]));
+    // This one needs the same pack, but not the chunk.
+    let third = second.next(|image| image.write(3, [1]));
+    for snapshot in [&second, &third] {
+        snapshot.back_up(repository).await.unwrap();
+    }
+    let names = async || {
+        let findings = Findings::of(repository, &first.description(), &Arc::default())
+            .await
+            .unwrap();
+        [findings.damaged, findings.cleared].map(|list| {
+            let names: Vec<_> = list.into_iter().map(|(backup, _)| backup.name).collect();
+            names.join(" ")
+        })
+    };
+    flip_byte(&target.objects("packs")[0], 70_000);
+    assert_eq!(names().await, ["", ""]);
+    first.verify(repository).await.unwrap_err();
+    assert_eq!(names().await, ["s2 s1", "s3"]);
 }
 
 #[tokio::test]

@@ -47,14 +47,21 @@ pub const fn damaged(checksum: u32) -> u32 {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verdict {
     /// The data matches its entry.
-    Verified,
+    Verified = 0,
     /// The entry says nothing about the data.
-    Unverified,
+    Unverified = 1,
     /// The data is not what was written.
-    Damaged,
+    Damaged = 2,
 }
 
 impl Verdict {
+    /// Decodes the byte that stands for a verdict on the wire.
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Verified, Self::Unverified, Self::Damaged]
+            .get(usize::from(byte))
+            .copied()
+    }
+
     /// Judges a sector whose data has `checksum`.
     //= docs/dev/replication.md#K4
     #[inline]

@@ -279,10 +279,12 @@ impl<P: Payload> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        // Count only requests that must reach the disk. A repeated promise or a read of a hole may be served
-        // from memory.
-        if matches!(sent.kind, Kind::Write | Kind::Flush | Kind::StoreView) {
-            peer.last_disk_ack = now;
+        // A promise may be served from memory, and a write succeeds in a file that has lost its data. Only before it
+        // stores a view does a replica check its files.
+        if sent.kind == Kind::StoreView
+            || mutation!(WriteConfirms) && matches!(sent.kind, Kind::Write | Kind::Flush)
+        {
+            peer.last_check = now;
         }
         if peer.timed_out && sent.purpose.survives_reconnect() {
             let moved_data = matches!(sent.kind, Kind::Write | Kind::Read);

@@ -71,8 +71,8 @@ pub(super) struct Peer<P> {
     pub(super) lease: Time,
     /// The time of the latest response of any kind.
     pub(super) last_response: Time,
-    /// The time of the latest response that required a disk operation.
-    pub(super) last_disk_ack: Time,
+    /// When the replica last checked its files and stored a view.
+    pub(super) last_check: Time,
     /// The state that the replica reported with its promise.
     pub(super) info: Option<Info>,
     /// The latest milestone that the replica has stored (R11).
@@ -136,7 +136,7 @@ impl<P> Peer<P> {
             sent: BTreeMap::new(),
             lease: Time::default(),
             last_response: now,
-            last_disk_ack: Time::default(),
+            last_check: Time::default(),
             info: None,
             milestone: Milestone(0),
             cache: None,

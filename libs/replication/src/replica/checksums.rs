@@ -94,6 +94,11 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Returns the numbers of the sectors that count in [`ChecksumStatus::errors`] and are not rewritten yet.
+    pub fn damaged_sectors(&self) -> &BTreeSet<u64> {
+        &self.checksums.damaged
+    }
+
     /// Freezes the table for a snapshot. Call this right after the step that returned the
     /// [`super::DiskAction::Snapshot`], when no write is in flight.
     pub fn freeze_table(&mut self) -> Option<FrozenTable> {

@@ -68,6 +68,7 @@ impl<P: Payload> Replica<P> {
             | Kind::OpenCopy
             | Kind::CopyDigests
             | Kind::CopyRead
+            | Kind::CopyInspect
             | Kind::CopySkipHole
             | Kind::Echo
             | Kind::Secondary

@@ -28,7 +28,7 @@ use crate::authorization::AttachTokenRejection;
 use crate::digest;
 use crate::extents::{EXTENT_SIZE, MAX_EXTENTS};
 use crate::ids::{ConfigSeq, Epoch, OpId, ReplicaId, View, VolumeId};
-use crate::range::{ByteRange, MAX_REQUEST};
+use crate::range::{ByteRange, MAX_REQUEST, SECTOR};
 
 /// Size of a header in bytes.
 pub const HEADER: usize = 80;
@@ -142,6 +142,10 @@ codes!(
         /// Skips the hole at `offset` of the opened snapshot replica. Everything from there to the `offset`
         /// of the response reads as zeroes. Needs [`Features::COPY_SKIP_HOLE`].
         CopySkipHole = 27,
+        /// Reads `length` bytes at `offset` of the opened snapshot replica, even if they are damaged. The response
+        /// carries the data, and then one [`crate::checksum::Verdict`] byte for each sector. Needs
+        /// [`Features::COPY_INSPECT`].
+        CopyInspect = 28,
         /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
         /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
         /// both increase. The payload is a token for forwarding.
@@ -231,7 +235,7 @@ pub mod flags {
     /// In a response: the replica has unconfirmed regions (K7).
     pub const UNCONFIRMED: u16 = 64;
     /// In the response to a `Read`: all sectors match their entries. With `MediaError`: the request was for one
-    /// sector of a confirmed region, and `offset` is its entry.
+    /// sector of a confirmed region, and `offset` is its entry. For `CopyDigests`: treat unverified data as damaged.
     pub const VERIFIED: u16 = 128;
     /// In the response to a `Read`: another replica should be asked too (K5).
     pub const UNVERIFIED: u16 = 256;
@@ -257,11 +261,14 @@ impl Features {
 
     /// The peer accepts [`flags::OF_CHECKSUMS`]. A driver removes them from messages to any other peer.
     pub const CHECKSUMS: Self = Self(2);
+    /// The peer handles [`Kind::CopyInspect`].
+    pub const COPY_INSPECT: Self = Self(4);
     /// The peer handles [`Kind::CopySkipHole`].
     pub const COPY_SKIP_HOLE: Self = Self(1 << 13);
 
     /// Every feature of this version.
-    pub const SUPPORTED: Self = Self(Self::NEGOTIATION.0 | Self::CHECKSUMS.0 | Self::COPY_SKIP_HOLE.0);
+    pub const SUPPORTED: Self =
+        Self(Self::NEGOTIATION.0 | Self::CHECKSUMS.0 | Self::COPY_INSPECT.0 | Self::COPY_SKIP_HOLE.0);
 
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
@@ -484,6 +491,9 @@ impl Framed {
         match (header.kind, header.is_reply()) {
             (Kind::Write, false) => self.payload == header.length && header.status == Status::Ok,
             (Kind::Read | Kind::CopyRead | Kind::Echo, true) => self.payload == data,
+            (Kind::CopyInspect, true) => {
+                u64::from(self.payload) == u64::from(data) + u64::from(data) / SECTOR
+            }
             (Kind::Echo, false) => self.payload.max(header.length) <= MAX_ECHO,
             (Kind::Extents, true) => self.payload as usize <= MAX_EXTENTS * EXTENT_SIZE,
             (Kind::Digest, true) => self.payload as usize <= digest::MAX_RESPONSE_SIZE,
@@ -515,6 +525,7 @@ impl Framed {
                 | Kind::Close
                 | Kind::CopyDigests
                 | Kind::CopyRead
+                | Kind::CopyInspect
                 | Kind::CopySkipHole
                 | Kind::Digest
                 | Kind::Survey,

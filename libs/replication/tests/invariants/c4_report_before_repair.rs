@@ -4,7 +4,7 @@
 
 use stor_replication::digest::Unit;
 use stor_replication::engine;
-use stor_replication::scrub::{MAX_FINDINGS, ScrubEnd, ScrubReport};
+use stor_replication::scrub::{ScrubEnd, ScrubReport};
 use stor_replication::volume_row::Change;
 use stor_replication::wire::{Kind, Status};
 
@@ -122,15 +122,18 @@ fn rejected_report_stops_the_scrub_until_its_task_changes() {
 }
 
 #[test]
-fn scrub_aborts_at_the_mismatch_limit() {
-    let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    for sector in (0..SIZE / 4096).step_by(2) {
-        rig.set_sector(B, sector, Unit::of(b"other"));
+fn scrub_reaches_the_end_however_much_it_finds() {
+    // With two replicas it can only report, and with three it repairs.
+    for (members, repaired) in [(&[A, B][..], 0), (&[A, B, C], 400)] {
+        let mut rig = Rig::serving(row(members, &[], 1));
+        for sector in (0..800).step_by(2) {
+            rig.set_sector(B, sector, Unit::of(b"other"));
+        }
+        rig.request_scrub(Some(1), 0);
+        rig.scrub(60_000);
+        assert_eq!((rig.ended, rig.found.len()), (Some(ScrubEnd::Complete), 400));
+        assert_eq!(rig.outcome, (repaired, 400 - repaired));
     }
-    rig.request_scrub(Some(1), 0);
-    rig.scrub(60_000);
-    assert_eq!(rig.ended, Some(ScrubEnd::TooManyMismatches));
-    assert!(rig.found.len() >= MAX_FINDINGS as usize && rig.found.len() < MAX_FINDINGS as usize + 16);
 }
 
 #[test]

@@ -45,6 +45,22 @@ fn ping_responses_are_not_enough_for_a_removal() {
 }
 
 #[test]
+fn completed_writes_are_not_enough_for_a_removal() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    // A's data file is truncated. Writes to it succeed, but it stores no view.
+    let is_no_check = |sent: &super::bench::Sent| sent.header.kind != Kind::StoreView;
+    rig.run_if(1000, is_no_check);
+    rig.take_offline(B);
+    for id in 1..10 {
+        rig.write(id, block(id));
+        rig.run_if(100, is_no_check);
+    }
+    assert_eq!(rig.proposed, [], "B is the last replica with the data");
+    rig.run(100);
+    assert_eq!(rig.proposed.len(), 1);
+}
+
+#[test]
 fn write_waits_for_committed_removal_and_stored_view() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));

@@ -105,6 +105,7 @@ impl World {
         if let Change::Remove { members, .. } = change {
             self.check_removal_keeps_data(members);
         }
+        self.snapshots.row_changed(&self.row, &next);
         self.row = next;
         self.forget_removed_rollback();
         self.tick();

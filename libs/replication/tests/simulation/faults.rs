@@ -359,7 +359,7 @@ impl World {
             Some((of, stored, mut backup)) if of == id && absent && idle && detectable(stored) => {
                 backup.crash(&mut self.rng);
                 host.store = Some((id, backup));
-                self.snapshots.forget(id);
+                self.forget_missing_snapshots(id);
                 self.log(|| format!("n{node} disk is restored from an old backup"));
             }
             Some((of, stored, backup)) if of == id => host.backup = Some((of, stored, backup)),

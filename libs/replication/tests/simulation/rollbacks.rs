@@ -171,7 +171,7 @@ impl World {
         (disk.full, disk.hangs_until, disk.transient_errors_until) = (false, 0, 0);
         self.nodes[node].store = Some((replica, disk));
         self.nodes[node].backup = None;
-        self.snapshots.forget(replica);
+        self.forget_missing_snapshots(replica);
         self.rollbacks.count += 1;
         self.log(|| format!("n{node} is rolled back"));
     }

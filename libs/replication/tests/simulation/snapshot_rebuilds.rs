@@ -186,7 +186,8 @@ impl World {
         let Some(node) = self.responsive_node(replica) else {
             return;
         };
-        let members = self.snapshots.ready[&snapshot].replicas.clone();
+        let mut members = self.snapshots.ready[&snapshot].replicas.clone();
+        members.retain(|member| self.is_snapshot_trusted(snapshot, *member));
         let sources = members.iter().filter_map(|member| {
             let from = self.responsive_node(*member)?;
             let copy = self.nodes[from].store.as_ref()?.1.snapshot(snapshot)?;
@@ -264,9 +265,9 @@ impl World {
             let all = self.pending_rebuilds();
             let has_source = |world: &Self, snapshot: SnapshotId| {
                 let members = &world.snapshots.ready[&snapshot].replicas;
-                members
-                    .iter()
-                    .any(|member| world.responsive_node(*member).is_some())
+                members.iter().any(|member| {
+                    world.responsive_node(*member).is_some() && world.is_snapshot_trusted(snapshot, *member)
+                })
             };
             let due: Vec<_> = all
                 .into_iter()

@@ -8,7 +8,7 @@ use stor_replication::engine::{self, SnapshotTask};
 use stor_replication::ids::{ReplicaId, SnapshotId};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, SnapshotError, SnapshotProgress};
-use stor_replication::volume_row::{Change, Rejection};
+use stor_replication::volume_row::{Change, Rejection, VolumeRow};
 use uuid::Uuid;
 
 use super::disk::Running;
@@ -45,13 +45,28 @@ impl Snapshots {
         self.requested = None;
     }
 
-    /// Forgets the snapshot replicas of `replica` after its disk was rolled back.
-    pub(crate) fn forget(&mut self, replica: ReplicaId) {
-        for ready in self.ready.values_mut() {
-            ready.replicas.retain(|member| *member != replica);
+    /// Applies the catalogue's rules for repeated snapshots to a change of the row (S6).
+    pub(crate) fn row_changed(&mut self, before: &VolumeRow, after: &VolumeRow) {
+        if before.owner.is_some() && (after.owner.is_none() || after.view.epoch != before.view.epoch) {
+            self.repeated
+                .extend(self.requested.map(|(snapshot, ..)| snapshot));
         }
-        self.rolled_back
-            .extend(self.requested.map(|(snapshot, ..)| (snapshot, replica)));
+        let is_in_sync = |replica: ReplicaId| after.in_sync().any(|member| member == replica);
+        for (snapshot, ready) in self.ready.iter_mut().filter(|(id, _)| self.repeated.contains(id)) {
+            let left = before
+                .in_sync()
+                .filter(|id| !is_in_sync(*id) && ready.replicas.contains(id));
+            self.outdated.extend(left.map(|replica| (*snapshot, replica)));
+            if ready
+                .replicas
+                .iter()
+                .any(|id| !self.outdated.contains(&(*snapshot, *id)))
+            {
+                ready
+                    .replicas
+                    .retain(|id| !(is_in_sync(*id) && self.outdated.remove(&(*snapshot, *id))));
+            }
+        }
     }
 }
 
@@ -63,6 +78,10 @@ pub(crate) struct Snapshots {
     pub(crate) ready: BTreeMap<SnapshotId, ReadySnapshot>,
     /// Replicas whose disk was rolled back before the catalogue recorded the snapshot as ready.
     rolled_back: BTreeSet<(SnapshotId, ReplicaId)>,
+    /// The snapshots that more than one engine may have attempted.
+    repeated: BTreeSet<SnapshotId>,
+    /// Their replicas in pools whose volume replica has left the in-sync set since.
+    outdated: BTreeSet<(SnapshotId, ReplicaId)>,
     pub(crate) failed: u64,
     /// Number of rebuilt snapshot replicas. `rebuilds` holds the rebuilds in progress.
     pub(crate) rebuilt: u64,
@@ -71,6 +90,29 @@ pub(crate) struct Snapshots {
 }
 
 impl World {
+    /// Forgets the snapshot replicas that the disk of `replica` lacks after a rollback. Its node reports them as missing.
+    pub(crate) fn forget_missing_snapshots(&mut self, replica: ReplicaId) {
+        let mut all = std::mem::take(&mut self.snapshots.ready);
+        for (snapshot, ready) in &mut all {
+            if self.snapshot_content(replica, *snapshot).is_none() {
+                ready.replicas.retain(|member| *member != replica);
+                self.snapshots.outdated.remove(&(*snapshot, replica));
+            }
+        }
+        self.snapshots.ready = all;
+        let pending = self.snapshots.requested.map(|(snapshot, ..)| (snapshot, replica));
+        self.snapshots.rolled_back.extend(pending);
+    }
+
+    /// Whether the controllers let anything read this snapshot replica. Only then must it have the right content.
+    pub(crate) fn is_snapshot_trusted(&self, snapshot: SnapshotId, replica: ReplicaId) -> bool {
+        let is_rolled_back = self
+            .node_of(replica)
+            .is_some_and(|node| self.is_rolled_back(node));
+        !(self.snapshots.outdated.contains(&(snapshot, replica))
+            || is_rolled_back && self.snapshots.repeated.contains(&snapshot))
+    }
+
     /// Requests snapshots at random, and sends the current task to a random subset of the engines. The others
     /// keep an outdated task.
     pub(crate) fn poll_snapshots(&mut self) {
@@ -163,6 +205,7 @@ impl World {
         let at = self.tick();
         let copy = members
             .iter()
+            .filter(|member| self.is_snapshot_trusted(snapshot, **member))
             .find_map(|member| self.snapshot_content(*member, snapshot));
         let Some(content) = copy.map(<[u64]>::to_vec) else {
             return self.violate(format!("snapshot {snapshot} is ready, but no replica has it"));
@@ -227,7 +270,7 @@ impl World {
         for member in ready
             .replicas
             .iter()
-            .filter(|member| self.node_of(**member).is_some())
+            .filter(|member| self.node_of(**member).is_some() && self.is_snapshot_trusted(snapshot, **member))
         {
             let Some(copy) = self.snapshot_content(*member, snapshot) else {
                 violation = Some(format!(

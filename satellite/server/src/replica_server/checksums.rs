@@ -50,9 +50,11 @@ impl Served {
         }
         let old = std::mem::replace(&mut self.checksums.status, new);
         let (volume, replica) = (self.spec.volume, self.spec.replica);
-        self.spec
-            .store
-            .count_checksum_errors(new.errors - old.errors, new.repaired - old.repaired);
+        let (store, mut errors) = (&self.spec.store, new.errors - old.errors);
+        if errors > 0 {
+            errors = errors.saturating_sub(store.note_replica_damage(volume, self.core().damaged_sectors()));
+        }
+        store.count_checksum_errors(errors, new.repaired - old.repaired);
         if new.errors > old.errors && self.failures.admit(now.0, "checksum").is_some() {
             let (data, offset) = (self.spec.data.display(), new.last_error_offset);
             tracing::warn!(%volume, %replica, %data, offset, total = new.errors, "a sector does not match its checksum");

@@ -1,4 +1,4 @@
-//! Serving of snapshot replicas to satellites that rebuild their own (S6).
+//! Serving of snapshot replicas to other satellites (S6).
 //!
 //! A connection that opens a snapshot replica is dedicated to it. It sends one request at a time, and a
 //! separate thread handles each request. The volume's replica and its state machine are not involved, and
@@ -44,7 +44,7 @@ pub(super) struct ReadDone {
 pub(super) fn is_snapshot_read(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead | Kind::CopySkipHole
+        Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead | Kind::CopySkipHole | Kind::CopyInspect
     )
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A write extends such a file again, and the lost range then reads as a hole. The file stays too short unless the
 //! write reaches its very end. Its length is therefore checked before that write, and before zeroes or holes are
-//! believed. Other requests cost no system call.
+//! believed. It is also checked with each write of the metadata, which an engine demands before it gives up another
+//! replica. Other requests cost no system call.
 
 use stor_device::Reactor;
 use stor_replication::metadata_format::PAGE;

@@ -6,18 +6,20 @@ use stor_api::transfer::{MAX_CHUNK_BYTES, chunk_checksum};
 use stor_proto::satellite::{self as proto, ChunkRequest, ChunkResponse, from_satellite::Kind};
 use stor_replication::ids::ReplicaId;
 use stor_replication::range::ByteRange;
-use stor_satellite_storage::pool::checked::is_damage;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::Storage;
+use crate::desired::snapshots::decode_rebuild;
 use crate::desired::{ImportPhase, volume_row};
+use crate::snapshot_reader::{Others, SnapshotReader};
 
 /// Limits the chunks in progress, and with them the threads that a hung disk can block. The leader sends fewer,
 /// but repeats those that time out.
 static PERMITS: Semaphore = Semaphore::const_new(8);
 
-/// Blocking I/O for one chunk. It returns the data that was read, or the response for its failure.
-type Job = Box<dyn FnOnce() -> Result<Vec<u8>, ChunkResponse> + Send>;
+/// Blocking I/O for one chunk. It returns the data that was read and whether some of that is unverified, or the
+/// response for its failure.
+type Job = Box<dyn FnOnce() -> Result<(Vec<u8>, bool), ChunkResponse> + Send>;
 
 fn failure(error: String, is_transient: bool) -> ChunkResponse {
     ChunkResponse {
@@ -51,9 +53,10 @@ impl Storage {
             Err(error) => drop(responses.try_send(message(failure(error, true)))),
             Ok((permit, job)) => drop(tokio::task::spawn_blocking(move || {
                 let response = match job() {
-                    Ok(data) => ChunkResponse {
+                    Ok((data, unverified)) => ChunkResponse {
                         checksum: chunk_checksum(&data).to_vec(),
                         data,
+                        unverified,
                         ..ChunkResponse::default()
                     },
                     Err(response) => response,
@@ -80,7 +83,7 @@ impl Storage {
         Ok(Box::new(move || {
             target
                 .write(request.offset, &request.data)
-                .map(|()| Vec::new())
+                .map(|()| (Vec::new(), false))
                 .map_err(|error| failure(error, false))
         }))
     }
@@ -93,24 +96,41 @@ impl Storage {
             ..Default::default()
         })?;
         let (offset, length) = (request.offset, request.length);
+        let spec = request
+            .others
+            .map(decode_rebuild)
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        let peers = self.server.as_ref().ok_or("the node serves no replicas")?.peers();
+        let others = Others::new(peers, spec.as_ref());
+        let checksums = self
+            .desired
+            .snapshot_replicas
+            .get(&query.snapshot)
+            .is_some_and(|one| one.checksums);
         Ok(Box::new(move || {
-            if length > MAX_CHUNK_BYTES as u64 || offset.saturating_add(length) > size {
+            let range = ByteRange::new(offset, length);
+            if length > MAX_CHUNK_BYTES as u64 || !range.lies_in(size) {
                 return Err(failure(
                     format!("invalid chunk of {length} bytes at offset {offset}"),
                     false,
                 ));
             }
             let path = query.store.snapshot_path(query.snapshot);
-            let read = query
+            let content = query
                 .store
                 .open_snapshot(query.snapshot)
-                .and_then(|file| file.read(ByteRange::new(offset, length)));
-            read.map_err(|error| ChunkResponse {
-                source_damaged: is_damage(&error),
-                ..failure(
-                    format!("cannot read {}: {error}", path.display()),
-                    error.kind() == io::ErrorKind::TimedOut,
-                )
+                .and_then(|own| SnapshotReader::new(query.snapshot, Some(own), others, checksums).read(range))
+                .map_err(|error| {
+                    failure(
+                        format!("cannot read {}: {error}", path.display()),
+                        error.kind() == io::ErrorKind::TimedOut,
+                    )
+                })?;
+            let may_pass = content.failure.is_some();
+            content.into_usable().map_err(|error| ChunkResponse {
+                source_damaged: true,
+                ..failure(error.to_string(), may_pass)
             })
         }))
     }

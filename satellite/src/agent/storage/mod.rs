@@ -109,7 +109,10 @@ impl Storage {
         done: mpsc::Sender<JobResult>,
     ) -> Self {
         let node = paths.node();
-        let peers = server.as_ref().map(|server| server.peers().clone());
+        let peers = server
+            .as_ref()
+            .map(|server| server.peers().clone())
+            .unwrap_or_default();
         Self {
             node: node.to_owned(),
             inventory,
@@ -125,9 +128,9 @@ impl Storage {
             expected: Arc::default(),
             deleted: BTreeSet::new(),
             abandoned: BTreeSet::new(),
-            rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
+            rebuilds: SnapshotRebuilder::new(peers.clone()),
             checks: SnapshotChecks::default(),
-            backups: BackupJobs::new(paths.clone()),
+            backups: BackupJobs::new(paths.clone(), peers),
             imports: Imports::default(),
             done,
             boot: boot.to_owned(),

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use stor_device::Buf;
 use stor_replication::checksum::{self, Verdict};
 use stor_replication::metadata_format::PAGE;
-use stor_replication::range::{ByteRange, SECTOR};
+use stor_replication::range::{ByteRange, REGION, SECTOR};
 use stor_replication::wire::crc32c;
 use thiserror::Error;
 
@@ -23,8 +23,14 @@ pub(super) enum Table {
     Building(Box<TableWriter>),
 }
 
-/// Data of another snapshot replica, and whether its own table has verified it.
-pub type Candidate = (Vec<u8>, bool);
+/// Whole sectors of a snapshot replica, as they are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Sectors {
+    /// The data. A sector that the disk cannot read is zeroes.
+    pub data: Vec<u8>,
+    /// What the table says about each sector.
+    pub verdicts: Vec<Verdict>,
+}
 
 #[derive(Debug, Error)]
 #[error("the sector at offset {0} is damaged: it does not match its checksum")]
@@ -59,27 +65,42 @@ impl ReplicaData {
         self.sealed_table().is_some()
     }
 
+    /// Whether the table has a confirmed entry for every sector of `range`.
+    pub fn is_confirmed(&self, range: ByteRange) -> bool {
+        self.sealed_table()
+            .is_some_and(|table| !table.maps.unconfirmed.any(range.units(REGION)))
+    }
+
     /// Fills `buf` with whole sectors from `offset`, or fails. The buffer must be aligned for direct I/O, as a
     /// [`Buf`] is.
     pub fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        match self.read_and_check(buf, offset)? {
-            Some(damaged) => Err(io::Error::new(io::ErrorKind::InvalidData, Damaged(damaged))),
+        let verdicts = self.read_and_check(buf, offset)?;
+        match (offset..)
+            .step_by(PAGE)
+            .zip(verdicts)
+            .find(|(_, verdict)| *verdict == Verdict::Damaged)
+        {
+            Some((damaged, _)) => Err(io::Error::new(io::ErrorKind::InvalidData, Damaged(damaged))),
             None => self.record(ByteRange::new(offset, buf.len() as u64), buf),
         }
     }
 
-    /// Reads whole sectors, even if they are damaged. One that the disk cannot read becomes zeroes.
-    pub fn read_with_damage(&self, range: ByteRange) -> io::Result<Vec<u8>> {
+    /// Reads whole sectors, even if they are damaged.
+    pub fn inspect(&self, range: ByteRange) -> io::Result<Sectors> {
         let mut buf = Buf::new(length(range.len)?);
-        self.read_and_check(&mut buf, range.offset)?;
-        Ok(buf.to_vec())
+        let verdicts = self.read_and_check(&mut buf, range.offset)?;
+        Ok(Sectors {
+            data: buf.to_vec(),
+            verdicts,
+        })
     }
 
-    /// Adds all damaged sectors to the pool's findings, and returns the offset of the first.
+    /// Returns the verdict of each sector, and adds the damaged ones to the pool's findings.
     //= docs/dev/replication.md#K4
-    fn read_and_check(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<u64>> {
+    fn read_and_check(&self, buf: &mut [u8], offset: u64) -> io::Result<Vec<Verdict>> {
         let Some(table) = self.sealed_table() else {
-            return self.read_unchecked(buf, offset).map(|()| None);
+            self.read_unchecked(buf, offset)?;
+            return Ok(vec![Verdict::Unverified; buf.len().div_ceil(PAGE)]);
         };
         // The failure of a whole disk may pass, so it does not make its sectors damaged.
         let read = |buf: &mut [u8], offset| match self.read_unchecked(buf, offset) {
@@ -89,71 +110,72 @@ impl ReplicaData {
             }
             result => result.map(|()| true),
         };
-        let (was_read, mut first) = (read(buf, offset)?, None);
+        let (was_read, mut verdicts, mut is_cached) = (read(buf, offset)?, Vec::new(), true);
         for (offset, sector) in (offset..).step_by(PAGE).zip(buf.chunks_mut(PAGE)) {
-            let is_intact = |sector: &[u8]| table.verdict(offset, checksum_of(sector)) != Verdict::Damaged;
-            if was_read && is_intact(sector) {
-                continue;
+            let check = |was_read, sector: &[u8]| {
+                if was_read {
+                    table.verdict(offset, checksum_of(sector))
+                } else {
+                    Verdict::Damaged
+                }
+            };
+            let mut verdict = check(was_read, sector);
+            if verdict == Verdict::Damaged {
+                if std::mem::take(&mut is_cached) {
+                    table.drop_cache();
+                }
+                verdict = check(read(sector, offset)?, sector);
             }
-            if first.is_none() {
-                table.drop_cache();
-            }
-            if !(read(sector, offset)? && is_intact(sector)) {
+            if verdict == Verdict::Damaged {
                 table
                     .store
                     .note_damage(table.key, offset, is_marked(table, offset, sector));
-                first = first.or(Some(offset));
             }
+            verdicts.push(verdict);
         }
-        Ok(first)
+        Ok(verdicts)
     }
 
-    /// Whether the table proves that `sector` is the content at `offset`.
-    pub fn verifies(&self, offset: u64, sector: &[u8]) -> bool {
-        sector.len() == PAGE
-            && self
-                .sealed_table()
-                .is_some_and(|table| table.verdict(offset, checksum_of(sector)) == Verdict::Verified)
+    /// What the table says about `other` as the content of the sector at `offset`, which holds `own`.
+    pub fn judge(&self, offset: u64, own: &[u8], other: &[u8]) -> Verdict {
+        self.sealed_table()
+            .filter(|table| !is_marked(table, offset, own))
+            .map_or(Verdict::Unverified, |table| {
+                table.verdict(offset, checksum_of(other))
+            })
     }
 
-    /// Durably replaces a damaged sector of a snapshot replica with the first of `candidates` that matches its
-    /// entry. Returns whether the sector is intact now.
-    ///
-    /// If the entry here is only a mark, the candidate's own table decides.
-    pub fn repair(&self, offset: u64, mut candidates: impl Iterator<Item = Candidate>) -> io::Result<bool> {
-        let (Some(table), mut old) = (self.sealed_table(), Buf::new(PAGE)) else {
+    /// Durably gives a sector of a snapshot replica its right content, unless the table knows a different one. Returns
+    /// whether the sector has that content now.
+    pub fn repair(&self, offset: u64, right: &[u8]) -> io::Result<bool> {
+        let Some(table) = self.sealed_table() else {
             return Ok(false);
         };
-        if self.read_and_check(&mut old, offset)?.is_some() {
-            let has_entry = table.entry(offset).is_some();
-            let is_marked = is_marked(table, offset, &old);
-            let fits = |(new, is_verified): &Candidate| {
-                if is_marked {
-                    *is_verified
-                } else {
-                    self.verifies(offset, new)
-                }
-            };
-            let Some((new, _)) = candidates.find(fits) else {
+        let range = ByteRange::new(offset, SECTOR);
+        let is_right = |found: &Sectors| found.data == right && found.verdicts != [Verdict::Damaged];
+        let old = self.inspect(range)?;
+        if !is_right(&old) {
+            if self.judge(offset, &old.data, right) == Verdict::Damaged {
                 return Ok(false);
-            };
-            if !has_entry {
+            }
+            let is_marked = is_marked(table, offset, &old.data);
+            if table.entry(offset).is_none() {
                 // Every sector of the damaged page is marked, and then repaired like this one.
                 let span = table.span(offset);
-                let marks: Vec<u32> = checksum::of_sectors(&self.read_with_damage(span)?)
+                let marks: Vec<u32> = checksum::of_sectors(&self.inspect(span)?.data)
                     .map(checksum::damaged)
                     .collect();
                 table.replace_entries(span.offset, &marks)?;
                 table.store.count_checksum_errors(1, 1);
             }
             // The entry goes first, so that a crash leaves damage that the next attempt can repair.
-            if is_marked {
-                table.replace_entries(offset, &[checksum_of(&new)])?;
+            if table.entry(offset) != Some(checksum_of(right)) && table.is_stored(offset) {
+                table.replace_entries(offset, &[checksum_of(right)])?;
             }
             let writable = Self::open_to_write(&table.store.snapshot_path(table.key))?;
-            writable.write(ByteRange::new(offset, SECTOR), &new)?;
+            writable.write(range, right)?;
             writable.flush()?;
-            if self.read_and_check(&mut old, offset)?.is_some() {
+            if !is_right(&self.inspect(range)?) {
                 return Ok(false);
             }
             table.store.count_checksum_errors(0, u64::from(!is_marked));
@@ -182,6 +204,15 @@ impl ReplicaData {
         table
             .update(ByteRange::new(offset, SECTOR), &mut checksum::damaged)
             .map(|()| true)
+    }
+
+    /// Records that nothing has verified a sector of staged data, after it was read or written.
+    //= docs/dev/replication.md#K3
+    pub fn mark_unverified(&self, offset: u64) -> io::Result<()> {
+        match &self.table {
+            Table::Building(table) => table.unconfirm(offset),
+            Table::None | Table::Sealed(_) => Ok(()),
+        }
     }
 
     /// Completes the table of staged data. All data that is not zero must have been read or written, and flushed.

@@ -123,7 +123,7 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
             );
             return Err(Failure::new(Exit::Usage, title).help("export to a larger device, or to a file"));
         }
-        let written = download(&session, &transfer, (sink, path), cipher).await?;
+        let (written, unverified) = download(&session, &transfer, (sink, path), cipher).await?;
         if let Some(image) = image {
             if format != Format::Raw {
                 session.report(0, 0, "converting");
@@ -139,9 +139,13 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
             image_bytes: written.length,
             data_bytes: written.data_bytes,
             checksum: written.checksum.to_hex(),
+            unverified,
         })
     };
     let done = session.run(work).await?;
+    if done.unverified {
+        note(&format!("warning: the image has {}", output::UNVERIFIED_DATA));
+    }
     let text = format!(
         "{label} exported to {}: {} with {} of data and {}-byte sectors\nverified checksum: {}\n",
         if super::is_pipe(path) {
@@ -176,12 +180,13 @@ fn create_file(path: &Path, format: Format, overwrite: bool) -> Result<(ImageFil
     Ok((image, Sink::sparse(file)))
 }
 
+/// Also returns whether some of the data is unverified.
 async fn download(
     session: &Session<'_>,
     transfer: &Transfer,
     (sink, path): (Sink, &Path),
     cipher: Option<Cipher>,
-) -> Result<Written, Failure> {
+) -> Result<(Written, bool), Failure> {
     let (sender, chunks) = mpsc::channel(1);
     let (path, lengths) = (
         path.to_owned(),
@@ -211,7 +216,7 @@ async fn download(
         while let Some(chunk) = reads.next().await.transpose()? {
             session.report(chunk.offset, transfer.size_bytes, "receiving");
             if sender.send(Some(chunk)).await.is_err() {
-                return writer.await;
+                return Ok((writer.await?, false));
             }
         }
         next = page.next;
@@ -222,9 +227,9 @@ async fn download(
         );
     }
     // The extents were listed by name, so the snapshot must not have been replaced meanwhile.
-    session.wait_for(TransferState::Open, "finishing").await?;
+    let ended = session.wait_for(TransferState::Open, "finishing").await?;
     drop(sender.send(None).await);
-    writer.await
+    Ok((writer.await?, ended.unverified))
 }
 
 /// Splits an extent into the offsets and lengths of its chunks.

@@ -139,6 +139,7 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
             .wait_for(TransferState::Complete, "verifying the replicas")
             .await?;
         Ok(Summary {
+            unverified: false,
             name: transfer.volume,
             file,
             sector_size: transfer.sector_size,

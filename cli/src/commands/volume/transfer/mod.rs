@@ -72,6 +72,9 @@ struct Summary {
     /// The part of the image that is neither holes nor zeroes.
     data_bytes: u64,
     checksum: String,
+    /// The snapshot has data that none of its replicas can verify.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    unverified: bool,
 }
 
 fn is_pipe(path: &Path) -> bool {

@@ -3,9 +3,10 @@
 use futures_util::future::{BoxFuture, join_all};
 use stor_api::size::BLOCK;
 use stor_api::transfer::{MAX_CHUNK_BYTES, chunk_checksum};
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::{load, row};
 use stor_decisions::observed::Observations;
+use stor_decisions::verdict::snapshot::readers;
 use stor_proto::Features;
 use stor_proto::satellite::{ChunkRequest, ChunkResponse};
 use tokio::sync::SemaphorePermit;
@@ -13,6 +14,8 @@ use tokio::sync::SemaphorePermit;
 use super::{open, parse_checksum};
 use crate::cluster::Context;
 use crate::operations::{Explanation, OperationError, Result};
+use crate::security::attach_tokens::Issuer;
+use crate::session::snapshot_sources;
 
 /// Writes a chunk to every replica of an import.
 pub fn write<'a>(
@@ -71,7 +74,6 @@ pub fn read<'a>(ctx: &'a Context, id: &'a str, offset: u64, length: u64) -> BoxF
             Some(id) => snapshot::snapshot(view.rows(), id).await?,
             None => None,
         };
-        let observed = view.end();
         let snapshot = found.filter(|snapshot| snapshot.phase == SnapshotPhase::Ready);
         let snapshot = snapshot.ok_or_else(|| {
             closed(
@@ -80,61 +82,38 @@ pub fn read<'a>(ctx: &'a Context, id: &'a str, offset: u64, length: u64) -> BoxF
             )
         })?;
         check_range(offset, length, snapshot.size)?;
+        let volume = load::volume(view.rows(), snapshot.volume).await?;
+        let addresses = snapshot_sources::addresses(view.rows(), &snapshot).await?;
+        let (observed, cluster) = (view.end(), ctx.cluster());
         let _permit = admit(ctx)?;
-        let read = read_range(ctx, &observed, &snapshot, offset, length).await;
-        let (data, checksum) =
-            read.map_err(|error| error.explain(format!("cannot read snapshot {}", snapshot.full_name())))?;
-        Ok([data, checksum].concat())
-    })
-}
-
-/// Returns the data of a range and its checksum.
-fn read_range<'a>(
-    ctx: &'a Context,
-    observed: &'a Observations,
-    snapshot: &'a Snapshot,
-    offset: u64,
-    length: u64,
-) -> BoxFuture<'a, NodeResult<(Vec<u8>, Vec<u8>)>> {
-    Box::pin(async move {
         let mut errors = Vec::new();
-        for (replica, copy) in &snapshot.replicas {
-            if copy.phase != SnapshotReplicaPhase::Ready {
-                continue;
-            }
+        // The first node that answers reads from the others what it cannot verify itself.
+        for reader in readers(&snapshot, volume.as_ref(), &observed) {
+            let (node, issuer) = (&reader.copy.node, Issuer::new(&cluster.signer, &reader.copy.node));
             let request = ChunkRequest {
                 volume_id: snapshot.volume.to_string(),
-                replica: replica.0,
+                replica: reader.id.0,
                 snapshot_id: snapshot.id.to_string(),
                 offset,
                 length,
+                others: Some(snapshot_sources::others(&snapshot, reader.id, &addresses, issuer)),
                 ..ChunkRequest::default()
             };
-            match exchange(ctx, observed, &copy.node, request).await {
-                Ok(response) => return Ok((response.data, response.checksum)),
+            match exchange(ctx, &observed, node, request).await {
+                Ok(response) => {
+                    if response.unverified {
+                        cluster.leases.note_unverified(transfer.id);
+                    }
+                    return Ok([response.data, response.checksum].concat());
+                }
                 Err(error) => errors.push(error),
             }
         }
-        // Each replica may be damaged in another sector.
-        if length > BLOCK && errors.iter().filter(|error| error.is_damage).count() > 1 {
-            let (half, mut data) = ((length / 2).next_multiple_of(BLOCK), Vec::new());
-            for (offset, length) in [(offset, half), (offset + half, length - half)] {
-                let (part, checksum) = read_range(ctx, observed, snapshot, offset, length).await?;
-                if checksum != chunk_checksum(&part) {
-                    return Err(NodeError::new(
-                        "The data was changed in transit.".to_owned(),
-                        true,
-                    ));
-                }
-                data.extend(part);
-            }
-            let checksum = chunk_checksum(&data).to_vec();
-            return Ok((data, checksum));
-        }
         // A transient error comes first, because a retry may succeed on that node.
         let error = errors.into_iter().max_by_key(|error| error.is_transient);
-        Err(error
-            .unwrap_or_else(|| NodeError::new("No node has a replica of the snapshot.".to_owned(), false)))
+        let error = error
+            .unwrap_or_else(|| NodeError::new("No node has a replica of the snapshot.".to_owned(), false));
+        Err(error.explain(format!("cannot read snapshot {}", snapshot.full_name())))
     })
 }
 
@@ -168,18 +147,13 @@ fn admit(ctx: &Context) -> Result<SemaphorePermit<'_>> {
 struct NodeError {
     detail: String,
     is_transient: bool,
-    is_damage: bool,
 }
 
 type NodeResult<T> = std::result::Result<T, NodeError>;
 
 impl NodeError {
     fn new(detail: String, is_transient: bool) -> Self {
-        Self {
-            detail,
-            is_transient,
-            is_damage: false,
-        }
+        Self { detail, is_transient }
     }
 
     fn explain(self, title: String) -> OperationError {
@@ -214,10 +188,7 @@ async fn exchange(
         }
         Some(_) => match ctx.cluster().sessions.request(node, request).await {
             Ok(response) if response.error.is_empty() => return Ok(response),
-            Ok(response) => NodeError {
-                is_damage: response.source_damaged,
-                ..error(&response.error, response.is_transient)
-            },
+            Ok(response) => error(&response.error, response.is_transient),
             Err(failure) => error(failure.reason(), true),
         },
     })

@@ -177,6 +177,7 @@ pub fn renew<'a>(ctx: &'a Context, id: &'a str) -> BoxFuture<'a, Result<api::Tra
         };
         shown.volume.clone_from(&volume.name);
         shown.size_bytes = volume.row.size;
+        shown.unverified = volume.has_checksums() && ctx.cluster().leases.has_read_unverified(transfer.id);
         shown.sector_size = volume.format.sector_bytes();
         shown.wrapped_key.clone_from(&volume.format.wrapped_key);
         (shown.state, shown.reason) = match transfer.snapshot {

@@ -186,3 +186,52 @@ async fn restored_catalogue_overwrites_no_standby() {
         (vec![9], vec![2])
     );
 }
+
+#[tokio::test]
+async fn restore_in_place_fails_if_its_engine_does_not_start() {
+    let (mut a, remote) = (Site::new(1, true).await, &mut Remote::new());
+    a.back_up(1, remote).await;
+    a.c.run(restore(&remote[0])).await.unwrap();
+    a.take_snapshots().await;
+    let (mut dispatcher, observed, now) = (Dispatcher::default(), both(&[]), Instant::now());
+    for (minutes, has_failed) in [(0, false), (9, false), (10, true)] {
+        let decided = dispatcher.decide(&mut a.c.conn, &observed, now + Duration::from_mins(minutes));
+        let actions = decided.await.unwrap().0;
+        assert_eq!(
+            format!("{actions:?}").contains("engine has not started"),
+            has_failed,
+            "{actions:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn demotion_takes_a_new_snapshot_once_the_lost_sector_of_its_first_is_repaired() {
+    let (mut a, mut b, ref mut remote) = pair(1).await;
+    a.switch(Switch::Demote(None), &[1]).await.unwrap();
+    a.failing = Some(1);
+    a.settle(remote).await;
+    let snapshot = a.mirror(1).await.marker_snapshot.unwrap();
+    for replica in [0, 1].map(ReplicaId) {
+        let state = stor_catalogue::checksums::CheckState {
+            pending: false,
+            damaged: 1,
+            offsets: vec![0],
+        };
+        let found = SnapshotChecked {
+            snapshot,
+            replica,
+            expect: None,
+            rate: 1,
+            state,
+            unverified: false,
+        };
+        a.c.run(Action::SnapshotChecked(found)).await.unwrap();
+    }
+    a.write(1, 2);
+    a.failing = None;
+    a.settle(remote).await;
+    b.switch(Switch::Promote, &[1]).await.unwrap();
+    b.settle(remote).await;
+    assert_eq!(b.read(1).await, Some(2));
+}

@@ -98,6 +98,8 @@ async fn end(c: &mut Catalogue, job: &Job, succeeds: bool) {
         discard: false,
         found_damage: !succeeds,
         found_rival: false,
+        damaged: Vec::new(),
+        cleared: Vec::new(),
         record: Some(Record::default()),
     };
     c.run(Action::FinishBackupJob(Box::new(end))).await.unwrap();

@@ -257,8 +257,7 @@ impl Site {
         row(self.c.run(Action::Attach(attach)).await)
     }
 
-    /// Takes the requested snapshots, and then runs the queued jobs.
-    pub(super) async fn work(&mut self, remote: &mut Remote) {
+    pub(super) async fn take_snapshots(&mut self) {
         let all = snapshot::snapshots(&mut self.c.conn, SnapshotFilter::All)
             .await
             .unwrap();
@@ -280,6 +279,11 @@ impl Site {
             self.c.run(change(n, taken, "s1")).await.unwrap();
             self.content.insert(one.id.0, self.content[&one.volume.0]);
         }
+    }
+
+    /// Takes the requested snapshots, and then runs the queued jobs.
+    pub(super) async fn work(&mut self, remote: &mut Remote) {
+        self.take_snapshots().await;
         for job in backup::ready_jobs(&mut self.c.conn, "", 99).await.unwrap() {
             let fails = job
                 .task
@@ -335,6 +339,8 @@ impl Site {
                 discard: false,
                 found_damage: false,
                 found_rival,
+                damaged: Vec::new(),
+                cleared: Vec::new(),
                 record: None,
             };
             self.c.run(Action::FinishBackupJob(Box::new(end))).await.unwrap();

@@ -186,6 +186,14 @@ impl<'a> Planner<'a> {
         {
             return Err(format!("the volume requires pool {own}"));
         }
+        let mut pools = self
+            .nodes
+            .iter()
+            .filter(|one| one.name == *node)
+            .flat_map(|one| &one.pools);
+        if pools.any(|one| one.name == *pool && one.is_failing) {
+            return Err("its disk may be failing".to_owned());
+        }
         let constraints = ReplicaConstraints {
             node: Some(node.clone()),
             pool: Some(pool.clone()),

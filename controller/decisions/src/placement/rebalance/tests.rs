@@ -43,6 +43,7 @@ impl Cluster {
                 replicas: 0,
                 overprovision_milli: 1_000_000,
                 max_volume: None,
+                is_failing: false,
                 report: Report::Space {
                     capacity: capacity * GIB,
                     free: capacity * GIB,

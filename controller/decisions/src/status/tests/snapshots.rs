@@ -1,45 +1,20 @@
 //! Tests of the status of snapshots and snapshot replicas.
 
 use stor_catalogue::command::EvacuationMode;
-use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplicaPhase};
 use stor_proto::satellite::{SnapshotReplicaState, SnapshotReplicaStatus};
-use stor_replication::ids::SnapshotId;
 
 use super::*;
 use crate::placement::evacuation::{EvacuationAction, Step};
 
 /// Snapshot db1@a: ready on s1, being created on s2.
 fn sample_snapshot() -> Snapshot {
-    let copy = |node: &str, phase| SnapshotReplica {
-        node: node.into(),
-        pool: "sp01".into(),
-        phase,
-        damaged: false,
-    };
-    Snapshot {
-        id: SnapshotId(Uuid::from_u128(5)),
+    let mut snapshot = Snapshot {
         volume: id(),
-        volume_name: "db1".into(),
-        name: "a".into(),
-        size: 4096,
-        phase: SnapshotPhase::Ready,
-        reason: String::new(),
-        group: Uuid::from_u128(6),
-        group_size: 1,
-        committed: true,
-        queued: 1,
-        created: String::new(),
-        revision: 1,
-        clone: None,
-        clone_created: false,
-        freeze: None,
-        replicas: BTreeMap::from([
-            (ReplicaId(0), copy("s1", SnapshotReplicaPhase::Ready)),
-            (ReplicaId(1), copy("s2", SnapshotReplicaPhase::Creating)),
-        ]),
-        tenant: None,
-        mismatches: None,
-    }
+        ..crate::samples::snapshot()
+    };
+    snapshot.replicas.get_mut(&ReplicaId(1)).unwrap().phase = SnapshotReplicaPhase::Creating;
+    snapshot
 }
 
 /// The report of s2 for its snapshot replica.

@@ -5,11 +5,12 @@ use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::{EngineState, FaultKind};
 use stor_replication::ids::ReplicaId;
 
-use super::{engine, engine_on, is_rolled_back};
+use super::{engine, engine_on, held_move};
 use crate::observed::Observations;
 use crate::placement::failed_pools::has_failed;
 use crate::placement::slow_replicas;
 use crate::status::volume::{failure, user_attachments};
+use crate::verdict::{Objection, is_rolled_back};
 use crate::wait_clock::Operation;
 
 /// The reason why an operation is waiting. `node` is the node with the fault; `from` is the node whose engine
@@ -59,6 +60,8 @@ pub(super) enum Cause {
         node: String,
         seconds: u64,
     },
+    /// The replicas that would remain are not good.
+    Held(Objection),
     /// Any other cause, with the reason given by the engine or the controller.
     Other(String),
 }
@@ -101,7 +104,13 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observat
                 direct
             }
         }
-        Operation::Remove(_) => serving().into_iter().chain(in_sync_causes()).collect(),
+        Operation::Remove(id) => {
+            let held = held_move(row, *id, observed).map(Cause::Held);
+            held.into_iter()
+                .chain(serving())
+                .chain(in_sync_causes())
+                .collect()
+        }
         Operation::Resync(id) | Operation::Replica(id) => of(*id).into_iter().collect(),
     };
     if causes.is_empty() {
@@ -283,7 +292,7 @@ impl Cause {
             Self::SystemError { .. } => "SYSTEM_ERROR",
             Self::EngineUnresponsive { .. } => "ENGINE_UNRESPONSIVE",
             Self::ResyncDelayed { .. } => "RESYNC_DELAYED",
-            Self::Other(_) => "VOLUME_WAITING",
+            Self::Held(_) | Self::Other(_) => "VOLUME_WAITING",
         }
     }
 
@@ -333,6 +342,7 @@ impl Cause {
             Self::ResyncDelayed { node, seconds } => {
                 format!("the replica on {node} has failed repeatedly, so the next attempt is in {seconds} s")
             }
+            Self::Held(objection) => format!("the remaining {}", objection.reason),
             Self::Other(reason) => reason.clone(),
         }
     }
@@ -402,6 +412,7 @@ impl Cause {
             Self::ResyncDelayed { node, .. } => {
                 format!("if {node} is stable again, start the resync now: storctl replica resync {name}")
             }
+            Self::Held(objection) => objection.remedy.clone(),
             Self::Other(_) => {
                 format!(
                     "run storctl volume describe {name}, and check the satellite logs on the volume's nodes"

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use stor_api::objects::{AttachmentState, Check, Severity, VolumeState};
 use stor_catalogue::row::{self, ReplicaPhase, VolumePhase};
 use stor_proto::satellite::{EngineStatus, ReplicaState};
-use stor_replication::ids::{Milestone, ReplicaId};
+use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
 use super::health::check;
 use super::volume::user_attachments;
 use crate::observed::Observations;
+use crate::verdict::{self, Objection, is_rolled_back};
 use crate::wait_clock::{OVERDUE_AFTER, Operation, Overdue, Pending, WaitClock};
 use cause::Cause;
 
@@ -41,18 +42,6 @@ pub fn scan_waits(
     overdue
 }
 
-/// Returns true if the node of an in-sync replica reports an older milestone than the last detach stored
-/// (R11).
-pub fn is_rolled_back(row: &row::Volume, replica: ReplicaId, observed: &Observations) -> bool {
-    let member = row
-        .row
-        .replicas
-        .get(&replica)
-        .filter(|member| member.state == SyncState::InSync);
-    let report = member.and_then(|member| observed.replica(&member.node, row.row.volume, replica));
-    report.is_some_and(|report| Milestone(report.milestone).is_older_than(row.row.milestone()))
-}
-
 /// Returns the status of the engine that serves the volume.
 fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
@@ -61,6 +50,13 @@ fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a Engin
 /// Returns the status of the volume's engine on `node`, whether it is the primary or a secondary.
 fn engine_on<'a>(row: &row::Volume, node: &str, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.node(node)?.engines.get(&row.row.volume)
+}
+
+/// What keeps a replica whose replacement is in sync from being removed.
+fn held_move(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Objection> {
+    row.replaced(&row.row).get(&id)?;
+    let stays: Vec<_> = row.row.in_sync().filter(|member| *member != id).collect();
+    verdict::objection(row, &stays, &[id], observed)
 }
 
 fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
@@ -137,7 +133,7 @@ fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
             ));
         } else if faulty {
             pending.push(timed(Operation::Replica(*id), 0));
-        } else if member.pending_removal {
+        } else if member.pending_removal || held_move(row, *id, observed).is_some() {
             pending.push(timed(Operation::Remove(*id), copied));
         }
     }

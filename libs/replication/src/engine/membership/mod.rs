@@ -319,8 +319,8 @@ impl<P: Payload> Engine<P> {
         self.confirm_healthy_disk(now, |replica, _| !members.contains(&replica), out);
     }
 
-    /// Returns whether one of the in-sync replicas selected by `filter` has recently completed a disk
-    /// operation.
+    /// Returns whether one of the in-sync replicas selected by `filter` has recently checked its files and
+    /// stored a view.
     ///
     /// Without that, it is unknown whether the replica still holds its acknowledged writes or can store new
     /// ones, and the replica to be removed may be the last that does. If none qualifies, they are all asked
@@ -340,7 +340,7 @@ impl<P: Payload> Engine<P> {
                 let last = if mutation!(ConfirmedWithoutDisk) {
                     peer.last_response
                 } else {
-                    peer.last_disk_ack
+                    peer.last_check
                 };
                 let confirmed = now.since(last) <= UNREACHABLE_AFTER;
                 let probe_pending = peer.sent.values().any(|sent| sent.kind == Kind::StoreView);

@@ -31,7 +31,7 @@ use crate::body::Payload;
 use crate::digest::{self, Digests};
 use crate::ids::{ReplicaId, ScrubRun, View};
 use crate::range::{BLOCK, ByteRange, SECTOR};
-use crate::scrub::{Finding, MAX_FINDINGS, ScrubEnd, ScrubReport, ScrubTask};
+use crate::scrub::{Finding, ScrubEnd, ScrubReport, ScrubTask};
 use crate::time::Time;
 use crate::volume_row::{Change, SyncState};
 use repair::saturating_u32;
@@ -133,7 +133,6 @@ struct Run {
     /// Number of comparisons of the current block that were repeated because replicas were unreadable.
     rechecks: u32,
     reports: u32,
-    found: u32,
     /// Numbers of repaired and unrepaired findings that have not been reported yet.
     repaired: u32,
     unrepaired: u32,
@@ -192,7 +191,6 @@ impl Run {
             majorities: majority::Majorities::new(),
             rechecks: 0,
             reports: task.reports,
-            found: task.found,
             repaired: 0,
             unrepaired: 0,
             pending_report: None,
@@ -411,16 +409,11 @@ impl<P: Payload> Engine<P> {
         if run.next_at > now {
             return false;
         }
-        let end = match &run.current_block {
-            None if run.found >= MAX_FINDINGS => Some(ScrubEnd::TooManyMismatches),
-            None if run.suspects.is_empty() && run.cursor >= size => Some(ScrubEnd::Complete),
-            _ => None,
-        };
-        if end.is_some() {
+        if run.current_block.is_none() && run.suspects.is_empty() && run.cursor >= size {
             let idle = run.pending_report.is_none();
             if idle {
                 run.stage = Stage::Ending;
-                self.send_scrub_report(now, Vec::new(), end, out);
+                self.send_scrub_report(now, Vec::new(), Some(ScrubEnd::Complete), out);
             }
             return idle;
         }

@@ -6,7 +6,7 @@ use crate::engine::resync::copy::{Reason, overlaps_divergent};
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
 use crate::range::{ByteRange, SECTOR};
-use crate::scrub::{Finding, MAX_FINDINGS};
+use crate::scrub::Finding;
 use crate::time::Time;
 
 impl<P: Payload> Engine<P> {
@@ -22,7 +22,6 @@ impl<P: Payload> Engine<P> {
             if found.is_empty() {
                 return run.finish_block();
             }
-            run.found = run.found.saturating_add(saturating_u32(found.len()));
             run.current_block = Some(MismatchedBlock::new(found, run.task));
             return;
         };
@@ -75,13 +74,6 @@ impl<P: Payload> Engine<P> {
         if new.is_empty() {
             return run.finish_block();
         }
-        if run.found >= MAX_FINDINGS {
-            // At the mismatch limit, the scrub ends before this block, because its new findings were not
-            // reported.
-            run.current_block = None;
-            return;
-        }
-        run.found = run.found.saturating_add(saturating_u32(new.len()));
         run.current_block = Some(MismatchedBlock::new(new, run.task));
     }
 

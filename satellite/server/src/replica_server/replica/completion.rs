@@ -40,8 +40,9 @@ impl Served {
         tokens: &mut impl Tokens,
     ) -> Option<Event<Data>> {
         self.pending -= 1;
-        if matches!(work, Work::Read { .. } | Work::CowRead { .. })
-            && completion.buf.as_deref().is_some_and(may_be_lost)
+        let is_read = matches!(work, Work::Read { .. } | Work::CowRead { .. });
+        //= docs/dev/replication.md#R2
+        if (work == Work::Page || is_read && completion.buf.as_deref().is_some_and(may_be_lost))
             && self.is_truncated(reactor)
         {
             completion.result = Err(io::ErrorKind::UnexpectedEof.into());

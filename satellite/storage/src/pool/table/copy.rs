@@ -45,9 +45,9 @@ impl ReplicaStore {
 impl TableCopy {
     /// Copies and seals the table. `meta` is the metadata of the replica, which had `size` bytes.
     pub fn run(self, frozen: FrozenTable, meta: OwnedFd, size: u64) -> io::Result<()> {
-        self.place
-            .store
-            .findings(self.key, |findings| findings.has_table = true);
+        self.place.store.findings(self.key, |findings| {
+            (findings.has_table, findings.unconfirmed) = (true, !frozen.maps.unconfirmed.is_clear());
+        });
         let Err(error) = self.copy(frozen, &PageFile(meta.into()), size) else {
             return Ok(());
         };

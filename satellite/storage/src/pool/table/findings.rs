@@ -15,6 +15,9 @@ use super::lock;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::store::ReplicaStore;
 
+/// Maximum number of sectors that a pool remembers as counted. Further ones may count more than once.
+const MAX_COUNTED: usize = 16_384;
+
 static POOLS: Mutex<BTreeMap<PathBuf, PoolFindings>> = Mutex::new(BTreeMap::new());
 static LOG: LazyLock<SharedLogLimiter> = LazyLock::new(SharedLogLimiter::default);
 
@@ -24,6 +27,21 @@ struct PoolFindings {
     repairs: u64,
     snapshots: BTreeMap<SnapshotReplicaKey, SnapshotFindings>,
     changed: BTreeSet<VolumeId>,
+    /// The sectors that `errors` includes, and whether only snapshots have shown them. A snapshot has the damage that
+    /// its volume had, which is no new error of the disk.
+    counted: BTreeMap<(VolumeId, u64), bool>,
+}
+
+impl PoolFindings {
+    /// Remembers a sector, and returns what was known about it.
+    fn remember(&mut self, sector: (VolumeId, u64), is_in_snapshot: bool) -> Option<bool> {
+        let known = self.counted.get(&sector).copied();
+        if known.is_some() || self.counted.len() < MAX_COUNTED {
+            self.counted
+                .insert(sector, is_in_snapshot && known != Some(false));
+        }
+        known
+    }
 }
 
 /// What is known about one snapshot replica.
@@ -37,13 +55,18 @@ pub struct SnapshotFindings {
     pub repaired: u64,
     /// The last scrub run that has read all of it, or zero.
     pub verified_run: u64,
-    /// Whether that run has left data in unconfirmed regions.
+    /// Whether it is known to have data in unconfirmed regions.
     pub unconfirmed: bool,
 }
 
 impl SnapshotFindings {
-    fn summary(&self) -> (bool, u64, u64) {
-        (self.has_table, self.damaged.count(), self.verified_run)
+    fn summary(&self) -> (bool, u64, u64, bool) {
+        (
+            self.has_table,
+            self.damaged.count(),
+            self.verified_run,
+            self.unconfirmed,
+        )
     }
 }
 
@@ -67,6 +90,16 @@ impl ReplicaStore {
         });
     }
 
+    /// Notes damaged sectors of a replica, by number. Returns how many of them a snapshot has had counted already.
+    pub fn note_replica_damage(&self, volume: VolumeId, sectors: &BTreeSet<u64>) -> u64 {
+        self.pool_findings(|pool| {
+            let counted = sectors
+                .iter()
+                .filter(|sector| pool.remember((volume, **sector), false) == Some(true));
+            counted.count() as u64
+        })
+    }
+
     /// Reads or changes the findings for a snapshot replica, under a lock.
     pub fn findings<T>(&self, key: SnapshotReplicaKey, access: impl FnOnce(&mut SnapshotFindings) -> T) -> T {
         self.pool_findings(|pool| {
@@ -75,7 +108,7 @@ impl ReplicaStore {
             let result = access(findings);
             let after = findings.summary();
             pool.changed.extend((before != after).then_some(key.0));
-            if after == (false, 0, 0) {
+            if after == (false, 0, 0, false) {
                 pool.snapshots.remove(&key);
             }
             result
@@ -101,7 +134,12 @@ impl ReplicaStore {
         if !is_new {
             return;
         }
-        self.count_checksum_errors(u64::from(!is_inherited), 0);
+        if !is_inherited {
+            self.pool_findings(|pool| {
+                let is_counted = pool.remember((key.0, offset / SECTOR), true).is_some();
+                pool.errors += u64::from(!is_counted);
+            });
+        }
         if let Some(times) = LOG.admit(&self.location().to_string_lossy()) {
             let path = self.snapshot_path(key);
             tracing::warn!(path = %path.display(), offset, is_inherited, times, "a sector of a snapshot replica is damaged");

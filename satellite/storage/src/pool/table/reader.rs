@@ -105,6 +105,11 @@ impl TableReader {
             .filter(|_| offset < self.size)
     }
 
+    /// Whether the page with the entry of this sector is in use. Any other page reads as zeroes.
+    pub(in crate::pool) fn is_stored(&self, offset: u64) -> bool {
+        self.maps.occupied.get(offset / PAGE_SPAN)
+    }
+
     fn is_confirmed(&self, offset: u64) -> bool {
         !self.maps.unconfirmed.get(offset / REGION)
     }

@@ -4,10 +4,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use stor_replication::checksum::{Mode, PAGE_SPAN, TableMaps, decode_table_page, of_sectors};
+use stor_replication::checksum::{Mode, PAGE_SPAN, Verdict, decode_table_page, of_sectors};
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::metadata_format::{PAGE, PageId};
-use stor_replication::range::{BLOCK, ByteRange, SECTOR};
+use stor_replication::range::{BLOCK, ByteRange, REGION, SECTOR};
 use uuid::Uuid;
 
 use super::place::Place;
@@ -54,23 +54,29 @@ fn damage_is_counted_once_and_repaired_only_with_matching_data() {
     assert!(is_damage(
         &data.read(ByteRange::new(AT.offset + 512, 512)).unwrap_err()
     ));
-    assert_eq!(data.read_with_damage(AT).unwrap()[9], 6);
-    assert!(
-        !data
-            .repair(AT.offset, [(vec![8; PAGE], true)].into_iter())
-            .unwrap()
-    );
+    assert_eq!(data.inspect(AT).unwrap().data[9], 6);
+    assert!(!data.repair(AT.offset, &[8; PAGE]).unwrap());
     assert_eq!(findings::totals(dir.path()), (1, 0));
-    assert!(
-        data.repair(AT.offset, [(DATA.to_vec(), false)].into_iter())
-            .unwrap()
-    );
+    assert!(data.repair(AT.offset, &DATA).unwrap());
     assert_eq!(data.read(AT).unwrap(), DATA);
     assert_eq!(findings::totals(dir.path()), (1, 1));
     assert_eq!(
         store.findings(KEY, |found| (found.damaged.count(), found.repaired)),
         (0, 1)
     );
+}
+
+#[test]
+fn sector_counts_once_for_a_volume_and_all_its_snapshots() {
+    let (dir, store) = pool_with(|_| ());
+    for snapshot in 1..4 {
+        store.note_damage((KEY.0, SnapshotId(Uuid::from_u128(snapshot)), KEY.2), 0, false);
+    }
+    assert_eq!(store.note_replica_damage(KEY.0, &[0, 1].into()), 1);
+    store.note_damage(KEY, SECTOR, false);
+    assert_eq!(findings::totals(dir.path()), (1, 0));
+    // The disk has damaged the replica again after a repair.
+    assert_eq!(store.note_replica_damage(KEY.0, &[0].into()), 0);
 }
 
 #[test]
@@ -109,13 +115,7 @@ fn damaged_table_page_is_rebuilt_from_verified_data() {
         for (offset, right) in [(AT.offset, DATA), (AT.end(), [0; PAGE])] {
             let sector = ByteRange::new(offset, SECTOR);
             assert!(is_damage(&data.read(sector).unwrap_err()));
-            assert!(
-                data.repair(
-                    offset,
-                    [(vec![8; PAGE], false), (right.to_vec(), true)].into_iter()
-                )
-                .unwrap()
-            );
+            assert!(data.repair(offset, &right).unwrap());
             assert_eq!(data.read(sector).unwrap(), right);
         }
     }
@@ -141,16 +141,11 @@ fn damage_in_the_header_or_the_maps_leaves_the_data_unverified() {
 }
 
 #[test]
-fn marked_sector_blames_no_disk_and_needs_a_verified_source() {
+fn marked_sector_blames_no_disk_and_vouches_for_no_content() {
     let (dir, store) = pool_with(|data| assert!(data.mark_damaged(AT.offset).unwrap()));
     let data = store.open_snapshot(KEY).unwrap();
-    for is_verified in [false, true] {
-        assert_eq!(
-            data.repair(AT.offset, [(vec![8; PAGE], is_verified)].into_iter())
-                .unwrap(),
-            is_verified
-        );
-    }
+    assert_eq!(data.judge(AT.offset, &DATA, &[8; PAGE]), Verdict::Unverified);
+    assert!(data.repair(AT.offset, &[8; PAGE]).unwrap());
     assert_eq!(store.open_snapshot(KEY).unwrap().read(AT).unwrap(), [8; PAGE]);
     assert_eq!(findings::totals(dir.path()), (0, 0));
 }
@@ -165,7 +160,7 @@ fn table_is_built_in_any_order_beyond_its_cache() {
     let (_dir, store) =
         pool_with(|data| sectors().for_each(|at| data.write(ByteRange::new(at, SECTOR), &DATA).unwrap()));
     let data = store.open_snapshot(KEY).unwrap();
-    assert!(sectors().all(|at| data.verifies(at, &DATA)));
+    assert!(sectors().all(|at| data.judge(at, &DATA, &DATA) == Verdict::Verified));
 }
 
 #[test]
@@ -247,35 +242,34 @@ fn new_replica_has_the_table_of_its_data_or_is_converted() {
 }
 
 #[test]
-fn region_is_confirmed_only_by_agreement_or_verified_content() {
-    // The other snapshot replica's byte at `AT` and whether it is verified; whether `AT` is then readable.
-    for (other, is_intact) in [
-        (None, None),
-        (Some((8, false)), None),
-        (Some((8, true)), Some(false)),
-        (Some((7, false)), Some(true)),
-    ] {
+fn added_table_verifies_only_confirmed_regions() {
+    for right in [7, 8] {
         let (_dir, store) = pool_with(|_| ());
-        let place = Place::of_snapshot(&store, KEY);
-        let file = place.create(SIZE).unwrap();
-        file.write_pages(TableMaps::unknown(SIZE).pages()).unwrap();
-        place.seal(&file, SIZE).unwrap();
+        Place::of_snapshot(&store, KEY).remove().unwrap();
+        store.add_table(KEY, SIZE).unwrap();
+        let region = ByteRange::new(AT.offset / REGION * REGION, REGION);
+        let sector = |index| [if index * SECTOR == AT.offset { right } else { 0 }; PAGE];
+        let content: Vec<u8> = region.units(SECTOR).flat_map(sector).collect();
 
         let mut data = store.open_snapshot(KEY).unwrap();
-        let region = data.next_unconfirmed(0).unwrap();
-        let mut others = |range: ByteRange| {
-            vec![other.map(|(byte, is_verified)| {
-                let sector = |index| [if index * SECTOR == AT.offset { byte } else { 0 }; PAGE];
-                (range.units(SECTOR).flat_map(sector).collect(), is_verified)
-            })]
-        };
-        assert_eq!(data.confirm(region, &mut others).unwrap(), is_intact.is_some());
+        assert_eq!(data.inspect(AT).unwrap().verdicts, [Verdict::Unverified]);
+        assert!(data.confirm(region, &content).unwrap());
         data.store_confirmed().unwrap();
 
         let data = store.open_snapshot(KEY).unwrap();
-        assert_eq!(data.next_unconfirmed(0).is_none(), is_intact.is_some());
-        assert_eq!(data.read(region).is_ok(), is_intact != Some(false));
-        overwrite(&store.snapshot_path(KEY), AT.offset, &[6]);
-        assert_eq!(data.read(region).is_err(), is_intact.is_some());
+        assert!(data.is_confirmed(region) && !data.is_confirmed(ByteRange::new(0, SECTOR)));
+        assert_eq!(data.read(region).is_ok(), right == 7);
     }
+}
+
+#[test]
+fn unverified_sector_of_staged_data_gets_no_entry() {
+    let other = ByteRange::new(AT.end(), SECTOR);
+    let (_dir, store) = pool_with(|data| {
+        data.write(other, &DATA).unwrap();
+        data.mark_unverified(AT.offset).unwrap();
+    });
+    let both = ByteRange::new(AT.offset, 2 * SECTOR);
+    let verdicts = store.open_snapshot(KEY).unwrap().inspect(both).unwrap().verdicts;
+    assert_eq!(verdicts, [Verdict::Unverified, Verdict::Verified]);
 }

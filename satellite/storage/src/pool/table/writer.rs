@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use stor_replication::checksum::{ENTRIES, Entries, TableMaps, decode_table_page, encode_table_page};
 use stor_replication::metadata_format::{PAGE, PageId};
-use stor_replication::range::{ByteRange, SECTOR};
+use stor_replication::range::{ByteRange, REGION, SECTOR};
 
 use super::place::Place;
 use super::{PageFile, lock, slot_of};
@@ -74,6 +74,12 @@ impl TableWriter {
             }
         }
         Ok(())
+    }
+
+    /// Leaves a sector without an entry, which needs an unconfirmed region.
+    pub(in crate::pool) fn unconfirm(&self, offset: u64) -> io::Result<()> {
+        lock(&self.state).maps.unconfirmed.set(offset / REGION);
+        self.update(ByteRange::new(offset, SECTOR), &mut |_| 0)
     }
 
     fn write_back(&self, State { maps, cached }: &mut State) -> io::Result<()> {

@@ -6,12 +6,14 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use stor_pki::DataStream;
+use stor_replication::checksum::Verdict;
 use stor_replication::ids::{OpId, View};
-use stor_replication::range::ByteRange;
+use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, Status, crc32c, flags};
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::decode;
+use stor_satellite_storage::pool::checked::Sectors;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 
 use crate::desired::snapshots::RebuildSource;
@@ -26,7 +28,7 @@ const DAMAGED: &str = "the snapshot replica is damaged";
 
 /// A connection to one snapshot replica on a source node.
 #[derive(Debug)]
-pub(crate) struct SourceClient {
+pub(super) struct SourceClient {
     stream: DataStream,
     key: SnapshotReplicaKey,
     next_op: u64,
@@ -36,7 +38,7 @@ pub(crate) struct SourceClient {
 
 impl SourceClient {
     /// Connects to `source` and opens its replica of the snapshot that `key` names.
-    pub(crate) fn open(
+    pub(super) fn open(
         peers: &Peers,
         source: &RebuildSource,
         key: SnapshotReplicaKey,
@@ -68,10 +70,16 @@ impl SourceClient {
         self.size
     }
 
-    /// Returns the digests of a range, or `None` if it has a damaged sector.
-    pub(super) fn digests(&mut self, range: ByteRange) -> Result<Option<Vec<Digest>>, String> {
+    /// Returns the digests of a range, or `None` if it has a damaged sector or, with `must_verify`, an unverified one.
+    pub(super) fn digests(
+        &mut self,
+        range: ByteRange,
+        must_verify: bool,
+    ) -> Result<Option<Vec<Digest>>, String> {
+        let is_asked = must_verify && self.features.contains(Features::COPY_INSPECT);
+        let flags = if is_asked { flags::VERIFIED } else { 0 };
         Ok(self
-            .request(Kind::CopyDigests, 0, range, &[])?
+            .request(Kind::CopyDigests, flags, range, &[])?
             .map(|(_, payload)| decode(&payload)))
     }
 
@@ -83,18 +91,41 @@ impl SourceClient {
         Ok(response.ok_or(DAMAGED)?.0.offset)
     }
 
-    /// Reads a range, unless it has a damaged sector. Also returns whether it is one sector that a table has verified.
-    pub(crate) fn read(&mut self, range: ByteRange) -> Result<Option<(Vec<u8>, bool)>, String> {
-        let response = self.request(Kind::CopyRead, 0, range, &[])?;
-        Ok(response.map(|(header, payload)| (payload, header.flags & flags::VERIFIED != 0)))
-    }
-
-    /// Reads a range that the source has reported as damaged.
-    pub(super) fn read_with_damage(&mut self, range: ByteRange) -> Result<Vec<u8>, String> {
-        Ok(self
-            .request(Kind::CopyRead, flags::DAMAGED, range, &[])?
-            .ok_or(DAMAGED)?
-            .1)
+    /// Reads whole sectors with their verdicts. A satellite of release 0.3.0 or older only rejects damaged ranges, and
+    /// what it returns gets the verdict `assumed`.
+    pub(super) fn inspect(&mut self, range: ByteRange, assumed: Verdict) -> Result<Sectors, String> {
+        let count = usize::try_from(range.len / SECTOR).map_err(|error| error.to_string())?;
+        if self.features.contains(Features::COPY_INSPECT) {
+            let (_, mut data) = self.request(Kind::CopyInspect, 0, range, &[])?.ok_or(DAMAGED)?;
+            let codes = data.split_off(data.len().saturating_sub(count));
+            let verdicts: Option<_> = codes.into_iter().map(Verdict::from_byte).collect();
+            return Ok(Sectors {
+                data,
+                verdicts: verdicts.ok_or("the response has an unknown verdict")?,
+            });
+        }
+        let (data, verdict) = match self.request(Kind::CopyRead, 0, range, &[])? {
+            Some((header, data)) if header.flags & flags::VERIFIED != 0 => (data, Verdict::Verified),
+            Some((_, data)) => (data, assumed),
+            None if range.len <= SECTOR => {
+                let (_, data) = self
+                    .request(Kind::CopyRead, flags::DAMAGED, range, &[])?
+                    .ok_or(DAMAGED)?;
+                (data, Verdict::Damaged)
+            }
+            None => {
+                let half = (range.len / 2).next_multiple_of(SECTOR);
+                let mut first = self.inspect(ByteRange::new(range.offset, half), assumed)?;
+                let second = self.inspect(ByteRange::new(range.offset + half, range.len - half), assumed)?;
+                first.data.extend(second.data);
+                first.verdicts.extend(second.verdicts);
+                return Ok(first);
+            }
+        };
+        Ok(Sectors {
+            data,
+            verdicts: vec![verdict; count],
+        })
     }
 
     /// Returns `None` if the range has a damaged sector.
@@ -123,6 +154,7 @@ impl SourceClient {
             .exchange(&header, payload)
             .map_err(|error| format!("connection error: {error}"))?;
         let expected = (kind, volume, replica, op, true);
+        let has_data = matches!(kind, Kind::CopyRead | Kind::CopyInspect) && response.status == Status::Ok;
         if (
             response.kind,
             response.volume,
@@ -130,6 +162,7 @@ impl SourceClient {
             response.op,
             response.is_reply(),
         ) != expected
+            || has_data && response.length != header.length
         {
             return Err("the response does not match the request".to_owned());
         }

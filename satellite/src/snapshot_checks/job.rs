@@ -1,0 +1,185 @@
+//! One check of a snapshot replica. It compares the replica with what the reader of snapshots returns, and makes its
+//! data and its table equal to that.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use stor_proto::satellite::SnapshotVerification;
+use stor_replication::checksum::Verdict;
+use stor_replication::metadata_format::PAGE;
+use stor_replication::range::{ByteRange, REGION, SECTOR};
+use stor_satellite_storage::pool::checked::Sectors;
+use stor_satellite_storage::pool::data::ReplicaData;
+use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::store::ReplicaStore;
+
+use crate::desired::snapshots::DesiredSnapshotReplica;
+use crate::snapshot_reader::{Content, Gap, Others, SnapshotReader};
+
+/// Time for the leader to record damage before it is repaired. Otherwise only the pool's counters would show it.
+const REPAIR_DELAY: Duration = Duration::from_secs(3);
+
+pub(super) struct Job {
+    store: ReplicaStore,
+    key: SnapshotReplicaKey,
+    size: u64,
+    /// Whether the replica should have a table, and there are others to fill it from.
+    wants_table: bool,
+    reader: SnapshotReader,
+    stop: Arc<AtomicBool>,
+    has_waited: bool,
+}
+
+impl Job {
+    pub(super) fn new(
+        store: &ReplicaStore,
+        key: SnapshotReplicaKey,
+        wanted: &DesiredSnapshotReplica,
+        others: Others,
+        stop: Arc<AtomicBool>,
+    ) -> Self {
+        let has_others = wanted
+            .repair
+            .as_ref()
+            .is_some_and(|spec| !spec.sources.is_empty());
+        Self {
+            store: store.clone(),
+            key,
+            size: wanted.size,
+            wants_table: wanted.checksums && has_others,
+            reader: SnapshotReader::new(key, None, others, true),
+            stop,
+            has_waited: false,
+        }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.store.snapshot_path(self.key)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    fn own(&mut self) -> io::Result<&mut ReplicaData> {
+        match &mut self.reader.own {
+            Some(own) => Ok(own),
+            closed @ None => {
+                let mut own = self.store.open_snapshot(self.key)?;
+                if !own.is_checked() && self.wants_table {
+                    // In a full pool, the comparison still finds the damage.
+                    match self.store.add_table(self.key, self.size) {
+                        Ok(()) => own = self.store.open_snapshot(self.key)?,
+                        Err(error) => {
+                            tracing::warn!(%error, "cannot give a snapshot replica a checksum table");
+                        }
+                    }
+                }
+                Ok(closed.insert(own))
+            }
+        }
+    }
+
+    /// Reads all data, confirms what had no checksums, and repairs what it can. A new replica may start afterwards.
+    pub(super) fn verify(&mut self, scrub: SnapshotVerification) -> io::Result<()> {
+        let is_checkable = self.own()?.is_checked() || self.wants_table;
+        // Known damage does not wait for the scrub to reach it.
+        self.repair_in(ByteRange::new(0, self.size))?;
+        let (mut at, mut has_confirmed, mut unconfirmed) = (0, false, !is_checkable);
+        while is_checkable && at < self.size && !self.is_stopped() {
+            let data = self.reader.skip_hole(at);
+            if data >= self.size {
+                break;
+            }
+            let (started, start) = (Instant::now(), data / REGION * REGION);
+            let region = ByteRange::new(start, REGION.min(self.size - start));
+            let found = self.own()?.inspect(region)?;
+            if !self.own()?.is_confirmed(region) {
+                let best = self.reader.read(region)?;
+                self.note_differences(region, &found, &best);
+                let is_confirmed = best.gaps.is_empty() && self.own()?.confirm(region, &best.data)?;
+                has_confirmed |= is_confirmed;
+                unconfirmed |= !is_confirmed;
+            }
+            self.repair_in(region)?;
+            // Holes cost the disk nothing, and a thin volume shows them only as zeroes.
+            let sectors = found
+                .data
+                .chunks(PAGE)
+                .filter(|sector| **sector != [0; PAGE])
+                .count();
+            pace(started, sectors as u64 * SECTOR, scrub.rate);
+            at = region.end();
+        }
+        if has_confirmed {
+            self.own()?.store_confirmed()?;
+        }
+        if !self.is_stopped() {
+            self.store.findings(self.key, |found| {
+                (found.verified_run, found.unconfirmed) = (scrub.run, unconfirmed);
+            });
+        }
+        Ok(())
+    }
+
+    /// Records the damage that only the other replicas have revealed.
+    fn note_differences(&self, region: ByteRange, found: &Sectors, best: &Content) {
+        let sectors = found
+            .data
+            .chunks(PAGE)
+            .zip(best.data.chunks(PAGE))
+            .zip(&found.verdicts);
+        for (offset, ((own, right), verdict)) in (region.offset..).step_by(PAGE).zip(sectors) {
+            match best.gaps.get(&offset) {
+                _ if *verdict != Verdict::Unverified => {}
+                // Nothing shows that this disk is at fault.
+                Some(Gap::Disputed | Gap::Lost) => self.store.note_damage(self.key, offset, true),
+                None if own != right => self.store.note_damage(self.key, offset, false),
+                Some(Gap::Unverified) | None => {}
+            }
+        }
+    }
+
+    /// Repairs all known damage, or fails.
+    pub(super) fn repair(&mut self) -> io::Result<()> {
+        match self.repair_in(ByteRange::new(0, self.size))? {
+            None => Ok(()),
+            Some(reason) => Err(io::Error::other(reason)),
+        }
+    }
+
+    /// Repairs the known damage in a range. Returns why some of it remains.
+    fn repair_in(&mut self, range: ByteRange) -> io::Result<Option<String>> {
+        let (mut next, mut remaining, mut failure) = (range.offset / SECTOR, 0, None);
+        while let Some(sector) = self
+            .store
+            .findings(self.key, |found| found.damaged.next_set(next))
+            && sector * SECTOR < range.end()
+            && !self.is_stopped()
+        {
+            if !std::mem::replace(&mut self.has_waited, true) {
+                thread::park_timeout(REPAIR_DELAY);
+            }
+            self.own()?;
+            let best = self.reader.read(ByteRange::new(sector * SECTOR, SECTOR))?;
+            if best.gaps.is_empty() && self.own()?.repair(sector * SECTOR, &best.data)? {
+                tracing::debug!(path = %self.path().display(), sector, "a sector of a snapshot replica was repaired");
+            } else {
+                (remaining, failure) = (remaining + 1, failure.or(best.failure));
+            }
+            next = sector + 1;
+        }
+        let reason = failure.unwrap_or_else(|| "no other node has them".to_owned());
+        Ok((remaining > 0).then(|| format!("{remaining} sectors stay damaged: {reason}")))
+    }
+}
+
+/// Waits until reading `bytes` has taken as long as `rate` demands, or until the check is stopped.
+fn pace(started: Instant, bytes: u64, rate: u64) {
+    let micros = (bytes * 1_000_000).checked_div(rate).unwrap_or(0);
+    thread::park_timeout(Duration::from_micros(micros).saturating_sub(started.elapsed()));
+}
