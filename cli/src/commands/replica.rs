@@ -44,7 +44,7 @@ pub(crate) enum ReplicaVerb {
         volume: String,
         #[command(flatten)]
         selector: ReplicaSelector,
-        /// Remove it even if no other in-sync replica is reachable; data stored only on this replica is lost
+        /// Remove it even if no good in-sync replica is reachable; data stored only on this replica is lost
         #[arg(long)]
         force: bool,
     },

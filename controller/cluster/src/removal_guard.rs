@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::{failure, is_unusable};
+use stor_decisions::observed::failures::{failure, is_unusable};
 use stor_decisions::verdict::snapshot::{Judged, judge};
 use stor_decisions::verdict::{self, Defect, Objection, Verdict};
 use stor_proto::Features;

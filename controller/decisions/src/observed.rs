@@ -8,6 +8,7 @@
 mod changes;
 pub mod duplicates;
 mod engine_counters;
+pub mod failures;
 mod report;
 mod shared_map;
 mod software;

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{
-    AttachmentSpec, Health, NodeKind, TenantChange, TenantSpec, TokenRole, TokenSpec, VolumeChange,
-    VolumeSpec,
+    AttachmentSpec, Checksums, Health, NodeKind, NodeSpec, TenantChange, TenantSpec, TokenRole, TokenSpec,
+    VolumeChange, VolumeRequest, VolumeSpec,
 };
 use stor_pki::{Identity, PrivateKey, Trust};
 
 use crate::access::bearer;
-use crate::controllers::{Controller, TEST_TIMEOUT, cluster, node, online, storage, until};
+use crate::controllers::{Controller, TEST_TIMEOUT, cluster, node, online, storage, trust, until};
 use crate::satellite::Satellite;
 use crate::tenant_isolation;
 use crate::volumes::spec;
@@ -278,4 +278,36 @@ async fn status_of_a_tenant_covers_only_its_volumes() {
     let status = empty.status().await.unwrap();
     assert_eq!((status.health, status.volumes.len()), (Health::Ok, 0));
     controllers.remove(0).running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_satellite_of_a_tenant_does_not_keep_volumes_from_having_checksums() {
+    let (_root, controllers) = cluster(1).await;
+    let (admin, peers) = (controllers[0].client(), vec![controllers[0].peer]);
+    tenant_token(&controllers, "alpha", 1, GIB).await;
+    let mut request = VolumeRequest::from(spec("db1"));
+    request.checksums = Some(Checksums::On);
+    let mut satellites = Vec::new();
+    for (name, tenant) in [("k1", Some("alpha".to_owned())), ("k2", None)] {
+        let counts = tenant.is_none();
+        admin
+            .create_node(&NodeSpec {
+                tenant,
+                ..node(name, NodeKind::Diskless)
+            })
+            .await
+            .unwrap();
+        satellites.push(Satellite::start(
+            name,
+            peers.clone(),
+            trust(&admin, &peers, name).await,
+        ));
+        until("the node is online", async || {
+            online(&admin.node(name).await.unwrap())
+        })
+        .await;
+        // Without pools, the request fails in any case.
+        let error = format!("{:?}", admin.create_volume_with(&request).await.unwrap_err());
+        assert_eq!(error.contains("is too old"), counts, "{error}");
+    }
 }

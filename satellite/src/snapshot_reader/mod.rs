@@ -53,7 +53,7 @@ impl Content {
             ),
             (Some((offset, Gap::Disputed)), None) => format!(
                 "the snapshot is damaged: its replicas differ at offset {offset}, and no checksum shows which is right; \
-                 create a volume from it and scrub that with --prefer, or use another snapshot"
+                 create a volume from it and scrub that with --accept --prefer NODE, or use another snapshot"
             ),
             (Some((offset, _)), None) => format!(
                 "the snapshot's sector at offset {offset} is damaged on every replica; use an older snapshot, or scrub \

@@ -8,6 +8,7 @@ use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
 use super::{BOTH, SIZE, SLOTS, flip, storctl, table, wait_clean, with_damage};
+use crate::backups::Target;
 
 #[test]
 fn setting_comes_from_the_request_the_class_or_the_source() -> anyhow::Result<()> {
@@ -24,6 +25,39 @@ fn setting_comes_from_the_request_the_class_or_the_source() -> anyhow::Result<()
             Volume::of(cluster, name).wait_checksums("has its setting", |status| status.state == state)?;
         }
         ensure!(storctl(cluster, "volume create a 8Mi --checksums off", 4)?.contains("checksums are on"));
+
+        let (image, target) = (cluster.scratch().join("image"), Target::directory()?);
+        std::fs::write(&image, [1; 4096])?;
+        target.add_to(cluster)?;
+        let image = image.display();
+        for (line, name, state) in [
+            (&*format!("volume import f {image}"), "f", ChecksumState::On),
+            (
+                &format!("volume import g {image} --class plain"),
+                "g",
+                ChecksumState::Off,
+            ),
+            (
+                &format!("volume import h {image} --checksums off"),
+                "h",
+                ChecksumState::Off,
+            ),
+            ("backup create h@off", "h", ChecksumState::Off),
+            ("backup restore h@off --as i", "i", ChecksumState::On),
+            (
+                "backup restore h@off --as j --class plain",
+                "j",
+                ChecksumState::Off,
+            ),
+            ("volume set a --class plain", "a", ChecksumState::On),
+            ("volume set h --checksums on --wait", "h", ChecksumState::On),
+            // The snapshot has no checksums, so its data is converted.
+            ("volume create k --from-snapshot h@off", "k", ChecksumState::On),
+            ("snapshot rollback h@off --yes", "h", ChecksumState::On),
+        ] {
+            storctl(cluster, line, 0)?;
+            Volume::of(cluster, name).wait_checksums(line, |status| status.state == state)?;
+        }
         Ok(())
     })
 }

@@ -121,7 +121,9 @@ fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Res
         let file = |node| snapshot_file(cluster, "db1", "a", node);
         let (first, second) = (file("s1")?, file("s2")?);
         flip(&first, 9)?;
-        ensure!(storctl(cluster, "volume scrub db1 --wait", 0)?.contains("1 snapshot replica repaired"));
+        ensure!(
+            storctl(cluster, "volume scrub db1 --check --wait", 0)?.contains("1 snapshot replica repaired")
+        );
         ensure!(read(&first, 9)? == read(&second, 9)?);
 
         flip(&first, 20)?;

@@ -5,6 +5,7 @@ use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 
 use super::{BOTH, SECTOR, SIZE, SLOTS, flip, read, storctl, wait_reported, with_damage};
+use crate::backups::{Target, check_replicas, digest};
 
 fn lose_rebuild_and_accept(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<()> {
     const LOST: [u64; 2] = [10, 100];
@@ -84,5 +85,36 @@ fn sectors_beyond_the_limit_are_listed_when_there_is_room() -> anyhow::Result<()
             status.lost_offsets == [256 * SECTOR]
         })?;
         Ok(())
+    })
+}
+
+#[test]
+fn lost_sector_refuses_a_partial_write_and_ends_with_a_discard_or_a_restore() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::create_with(cluster, "db1", SIZE, &["s1"], |request| {
+            request.sector_size = Some(512);
+        })?;
+        volume.fill_and_detach(SLOTS)?;
+        let (data, target) = (volume.files("s1")?.0, Target::directory()?);
+        let content = digest(&data)?;
+        target.add_to(cluster)?;
+        storctl(cluster, "backup create db1@good", 0)?;
+        let medium = volume.attach_socket()?;
+        for sector in [1, 2] {
+            flip(&data, sector)?;
+            ensure!(medium.open()?.write(sector * SECTOR, &[1; 512]).is_err());
+        }
+        volume.wait_checksums("lists both sectors", |status| status.lost_offsets.len() == 2)?;
+        medium.open()?.zero(SECTOR, 4096, true)?;
+        volume.wait_checksums("lists one sector", |status| status.lost_offsets == [2 * SECTOR])?;
+        volume.detach(CLIENT)?;
+
+        // The rollback loses nothing that the volume still has.
+        storctl(cluster, "snapshot create db1@damaged", 0)?;
+        storctl(cluster, "volume scrub db1 --wait", 1)?;
+        storctl(cluster, "snapshot rollback db1@damaged --yes", 0)?;
+        storctl(cluster, "backup restore db1@good --into db1 --yes", 0)?;
+        check_replicas(cluster, "db1", content)?;
+        wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", false)
     })
 }

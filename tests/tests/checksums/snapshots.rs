@@ -170,6 +170,48 @@ fn the_only_verified_snapshot_replica_stays_until_the_other_is_verified() -> any
 }
 
 #[test]
+fn the_last_snapshot_replica_is_read_before_the_other_is_deleted() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let (content, [first, second]) = with_snapshot(cluster)?;
+        flip(&first, 2)?;
+        storctl(cluster, "replica remove db1 --node s2 --yes", 0)?;
+        wait::until(wait::LONG, "the surplus snapshot replica is deleted", || {
+            Ok(!second.exists())
+        })?;
+        ensure!(export(cluster, "db1@a")?.0 == content);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_sector_in_which_snapshot_replicas_differ_is_lost_in_a_clone_until_it_is_chosen() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::without_checksums(cluster, "db1", SIZE, &BOTH)?;
+        fill(volume, 1, 1)?;
+        let content = digest(&volume.files("s1")?.0)?;
+        storctl(cluster, "snapshot create db1@a", 0)?;
+        storctl(cluster, "volume set db1 --checksums on --wait", 0)?;
+        flip(&snapshot_file(cluster, "db1", "a", "s1")?, 5)?;
+        for (name, replicas) in [("one", 1), ("two", 2)] {
+            storctl(
+                cluster,
+                &format!("volume create {name} --from-snapshot db1@a --replicas {replicas}"),
+                0,
+            )?;
+            storctl(cluster, &format!("volume scrub {name} --wait"), 1)?;
+            let mut handle = Volume::of(cluster, name).attach_socket()?.open()?;
+            handle.read(4 * SECTOR, &mut [0; 4096])?;
+            ensure!(
+                handle.read(5 * SECTOR, &mut [0; 4096]).is_err(),
+                "{name} returns the sector"
+            );
+        }
+        storctl(cluster, "volume scrub two --accept --prefer s2 --yes --wait", 0)?;
+        check_replicas(cluster, "two", content)
+    })
+}
+
+#[test]
 fn a_backup_takes_each_sector_from_the_replica_that_has_it() -> anyhow::Result<()> {
     with_damage(|cluster| {
         let (content, [first, second]) = with_snapshot(cluster)?;

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use anyhow::ensure;
-use stor_api::objects::ReplicaState;
+use stor_api::objects::{NodeState, ReplicaState};
 use stor_tests::cluster::{CLIENT, Cluster, POOL};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
@@ -140,5 +140,43 @@ fn a_sector_counts_once_however_many_snapshots_have_it() -> anyhow::Result<()> {
         })?;
         ensure!(list.contains(" 1 (0 repaired)"), "{list}");
         Ok(())
+    })
+}
+
+#[test]
+fn a_replica_that_was_away_when_a_sector_was_lost_is_kept_until_it_has_supplied_it() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
+        let history = volume.fill_and_detach(SLOTS)?;
+        wait_clean(volume)?;
+        flip(&volume.files("s2")?.0, 5)?;
+        cluster.terminate("s1")?;
+        cluster.wait_node("s1", NodeState::Offline)?;
+        ensure!(
+            volume
+                .attach_socket()?
+                .open()?
+                .read(5 * 4096, &mut [0; 4096])
+                .is_err()
+        );
+        wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", true)?;
+        for line in [
+            "replica remove db1 --node s1 --yes",
+            "volume set db1 --replicas 1 --yes",
+        ] {
+            ensure!(storctl(cluster, line, 4)?.contains("has lost sectors"));
+        }
+
+        storctl(cluster, &format!("pool set {POOL} --node s3 --tag for-db1"), 0)?;
+        storctl(cluster, "replica move db1 --from s1 --to s3 --no-wait", 0)?;
+        cluster.wait_check("VOLUME_WAITING")?;
+        cluster.start_again(&["s1"])?;
+        volume.wait_membership("s1", true)?;
+        storctl(cluster, "volume scrub db1", 0)?;
+        wait::until(wait::LONG, "the move is complete", || {
+            Ok(nodes(cluster, "db1")? == ["s2", "s3"])
+        })?;
+        volume.detach(CLIENT)?;
+        volume.verify_replicas(&history)
     })
 }

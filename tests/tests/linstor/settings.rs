@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
+use stor_api::objects::ChecksumState;
 use stor_tests::cluster::{self, POOL};
 use stor_tests::volume::Volume;
 
@@ -96,5 +97,21 @@ fn ignored_fields_and_removed_replicas_are_reported() -> anyhow::Result<()> {
             &interface,
             Some("no effect"),
         )
+    })
+}
+
+#[test]
+fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let api = Api::admin(cluster)?;
+        crate::backups::storctl(cluster, "class create plain --checksums off")?;
+        for (group, name, state) in [
+            ("DfltRscGrp", "res1", ChecksumState::On),
+            ("plain", "res2", ChecksumState::Off),
+        ] {
+            api.spawn(group, name)?;
+            Volume::of(cluster, name).wait_checksums("has its setting", |status| status.state == state)?;
+        }
+        Ok(())
     })
 }

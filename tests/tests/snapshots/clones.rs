@@ -51,6 +51,12 @@ fn clone_is_atomic_under_crashes() -> anyhow::Result<()> {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn()?;
+            // The delay counts from the request, however long a busy machine takes to start the client.
+            wait::until(wait::LONG, "the clone is requested", || {
+                let temporary =
+                    cluster.run(cluster.client().snapshot("db1", &stor_api::name::of_clone(&name)));
+                Ok(temporary.is_ok() || Volume::of(cluster, &name).get().is_ok())
+            })?;
             std::thread::sleep(Duration::from_millis(delay));
             // Kill the client. In some rounds, also kill the leader or a node that stores the clone.
             child.kill()?;

@@ -143,7 +143,8 @@ fn verdict(name: &str, scrub: &Scrub, checksums: &ChecksumStatus) -> Result<(), 
     } else if let Some(first) = checksums.damaged_snapshots.first() {
         (
             format!("snapshot {name}@{first} is still damaged"),
-            "bring its other nodes online; if none has a good copy, delete the snapshot".to_owned(),
+            "it is repaired once an online node has a good copy; if none can have one, delete the snapshot"
+                .to_owned(),
         )
     } else if checksums.repaired_from_last_copy > 0 && scrub.prefer.is_none() {
         (

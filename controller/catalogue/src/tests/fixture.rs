@@ -105,7 +105,8 @@ pub(crate) async fn insert_volumes(conn: &mut SqliteConnection, count: u32) {
         INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, created, \
         revision, tenant) SELECT id, id, name, 'a', size, 'ready', '', id, 1, 1, created, 1, tenant \
         FROM volumes WHERE tenant = 't'; \
-        INSERT INTO snapshot_copies SELECT volume, replica, node, pool, phase, 0, 0 FROM replicas WHERE volume > 'f'; \
+        INSERT INTO snapshot_copies (snapshot, replica, node, pool, phase) \
+        SELECT volume, replica, node, pool, phase FROM replicas WHERE volume > 'f'; \
         INSERT INTO audit SELECT NULL, created, '', '', '', '', '' FROM volumes",
         nil = Uuid::nil(),
         spec = serde_json::to_string(&volume_spec(4096)).unwrap(),

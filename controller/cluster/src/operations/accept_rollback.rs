@@ -4,7 +4,7 @@ use stor_catalogue::command::{AcceptRollback, EvacuationMode};
 use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::row::Volume;
 use stor_catalogue::{Action, load};
-use stor_decisions::placement::failed_pools::is_unusable;
+use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;

@@ -88,7 +88,7 @@ fn may_have_unlisted(volume: &Volume, observed: &Observations) -> bool {
 }
 
 /// Selects the detached volumes whose conversion gets an engine now.
-pub(super) fn conversions(mut volumes: Vec<Volume>, observed: &Observations) -> Vec<Volume> {
+pub(crate) fn conversions(mut volumes: Vec<Volume>, observed: &Observations) -> Vec<Volume> {
     volumes.retain(|volume| checksums::confirmation_obstacle(volume, observed).is_none());
     // A disputed sector may need the operator, and must not hold up other volumes meanwhile.
     let is_disputed = |volume: &Volume| {

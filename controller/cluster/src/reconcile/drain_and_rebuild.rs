@@ -9,9 +9,10 @@ use stor_catalogue::load::pool_failure::{self, PoolCondition};
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::Volume;
 use stor_decisions::observed::Observations;
+use stor_decisions::observed::failures::{failure, has_failed};
 use stor_decisions::placement;
 use stor_decisions::placement::evacuation::{self, EvacuationAction, Step};
-use stor_decisions::placement::failed_pools::{Failures, failure, has_failed};
+use stor_decisions::placement::failed_pools::Failures;
 
 use crate::cluster::{Cluster, ClusterError, ReadView};
 

@@ -20,7 +20,7 @@ use stor_catalogue::row::{Volume, VolumePhase};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::is_unusable;
+use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::policy::Timeouts;
 use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::{EngineState, ReplicaState};

@@ -7,7 +7,7 @@ use stor_catalogue::Action;
 use stor_catalogue::command::{DeleteVolume, GrowVolume, RemoveReplica};
 use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::is_unusable;
+use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::ReplicaId;

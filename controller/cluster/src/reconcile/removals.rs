@@ -12,7 +12,7 @@ use stor_catalogue::row::Volume;
 use stor_catalogue::schedule::{self, Content};
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotReplicaPhase};
 use stor_catalogue::{Action, Outcome, load};
-use stor_decisions::verdict::snapshot::judge;
+use stor_decisions::verdict::snapshot::{Judged, judge};
 use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::{ReplicaId, SnapshotId};
 
@@ -166,26 +166,46 @@ impl Task for GuardedRemovals {
 }
 
 impl GuardedRemovals {
-    /// Returns the commands that have a snapshot verified, if the replicas that stay cannot be relied on without that.
-    fn checks(&mut self, cluster: &Cluster, survivor: &Survivor) -> Vec<Action> {
+    /// Returns the checks that must precede the removal of a snapshot replica, which are none while they run, or `None` if
+    /// it need not wait. Replicas are read once if they are unverified, or if only one of them stays.
+    fn checks(&mut self, cluster: &Cluster, survivor: &Survivor) -> Option<Vec<Action>> {
         let Survivor::MovedSnapshot(snapshot, volume) = survivor else {
-            return Vec::new();
+            return None;
         };
+        let observed = cluster.observed.snapshot();
+        let mut copies = judge(snapshot, Some(volume), &observed);
+        copies.retain(|one| one.is_online && volume.has_checksums());
+        let stays = |one: &Judged<'_>| !snapshot.is_surplus(volume, one.copy);
+        if copies.iter().all(stays) {
+            return None;
+        }
+        if copies
+            .iter()
+            .all(|one| one.verdict != Verdict::Suspect(Doubt::Unverified))
+        {
+            copies.retain(stays);
+            if copies.len() > 1 {
+                return None;
+            }
+        }
         if self.checked.len() >= MAX_REMEMBERED {
             self.checked.clear();
         }
-        let observed = cluster.observed.snapshot();
-        let copies = judge(snapshot, Some(volume), &observed);
-        let is_due = copies
-            .iter()
-            .any(|one| one.verdict == Verdict::Suspect(Doubt::Unverified))
-            && self.checked.insert(snapshot.id);
-        let check = |replica| {
+        if !self.checked.insert(snapshot.id) {
+            let is_running = |one: &Judged<'_>| {
+                volume
+                    .snapshot_check(snapshot.id, one.id)
+                    .is_some_and(|check| check.state.pending)
+            };
+            return copies.iter().any(is_running).then(Vec::new);
+        }
+        let check = |one: &Judged<'_>| {
             Action::SnapshotChecked(SnapshotChecked {
                 snapshot: snapshot.id,
-                replica,
+                replica: one.id,
                 expect: None,
-                rate: cluster.policy.scrub_rate,
+                // A drain may be waiting for it.
+                rate: 0,
                 state: CheckState {
                     pending: true,
                     ..CheckState::default()
@@ -193,11 +213,7 @@ impl GuardedRemovals {
                 unverified: false,
             })
         };
-        copies
-            .iter()
-            .filter(|_| is_due)
-            .map(|one| check(one.id))
-            .collect()
+        Some(copies.iter().map(check).collect())
     }
 
     async fn remove(&mut self, cluster: &Cluster, batch: &[(Action, u64)]) -> Result<(), ClusterError> {
@@ -216,13 +232,21 @@ impl GuardedRemovals {
             // Read again, because an earlier removal may have taken the survivor of this one.
             let survivor = Survivor::of(&mut cluster.session_read_view().await?, action, *decided).await?;
             let Some(survivor) = survivor else { continue };
+            if let Some(checks) = self.checks(cluster, &survivor) {
+                for check in checks {
+                    drop(cluster.propose(check).await?);
+                }
+                continue;
+            }
             let allowed = survivor.permit(&evidence, action.clone());
             if allowed.as_ref() != Some(action) {
                 tracing::debug!(?action, "keeping data, because no other copy was confirmed");
             }
-            for action in allowed.map_or_else(|| self.checks(cluster, &survivor), |action| vec![action]) {
-                drop(cluster.propose(action).await?);
+            let Some(action) = allowed else { continue };
+            if let Action::DropSnapshotReplica(dropped) = &action {
+                self.checked.remove(&dropped.snapshot);
             }
+            drop(cluster.propose(action).await?);
         }
         Ok(())
     }

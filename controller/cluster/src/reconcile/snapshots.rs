@@ -13,7 +13,7 @@ use stor_catalogue::row::{ReplicaPhase, Volume};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use stor_decisions::freeze;
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::failure;
+use stor_decisions::observed::failures::failure;
 use stor_proto::satellite::SnapshotReplicaState;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;

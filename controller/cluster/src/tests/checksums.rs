@@ -13,9 +13,10 @@ use stor_proto::satellite::{
 };
 use stor_replication::ids::ScrubRun;
 use stor_replication::scrub::{ScrubEnd, ScrubReport};
+use stor_replication::volume_row::SyncState;
 
 use super::*;
-use crate::reconcile::checksums::Recorder;
+use crate::reconcile::checksums::{Recorder, conversions};
 
 /// Has every node report `status` from the satellite `process`, and checks that a second scan has nothing to do.
 async fn scan(c: &mut Catalogue, process: &str, status: Status) -> Volume {
@@ -259,4 +260,36 @@ async fn replica_of_a_repeated_snapshot_is_no_source_after_its_disk_has_left_the
         let readers = stor_decisions::verdict::snapshot::readers(&snapshot, None, &observed);
         assert_eq!(readers.iter().map(|one| one.id.0).collect::<Vec<_>>(), expected);
     }
+}
+
+#[test]
+fn a_node_converts_two_detached_volumes_at_a_time() {
+    let mut volumes = Vec::new();
+    let mut status = Status::default();
+    for n in 1..=3 {
+        let mut volume = crate::samples::volume();
+        volume.row.volume = id(n);
+        volume
+            .row
+            .replicas
+            .values_mut()
+            .for_each(|member| member.state = SyncState::InSync);
+        let reports = modes([ChecksumMode::Converting; 2]).replicas.into_iter();
+        status.replicas.extend(reports.map(|report| ReplicaStatus {
+            volume_id: id(n).to_string(),
+            ..report
+        }));
+        volumes.push(volume);
+    }
+    let report = Arc::new(NodeReport {
+        features: Features::SUPPORTED,
+        ..NodeReport::new(status, Instant::now(), String::new())
+    });
+    let observed = Observations::new(
+        ["s1", "s2"]
+            .map(|node| (node.to_owned(), Arc::clone(&report)))
+            .into(),
+        report.at,
+    );
+    assert_eq!(conversions(volumes, &observed).len(), 2);
 }

@@ -6,7 +6,7 @@ use stor_catalogue::snapshot::{self as row, SnapshotPhase, SnapshotReplicaPhase}
 use stor_proto::satellite::{SnapshotReplicaState as Reported, SnapshotReplicaStatus};
 
 use crate::observed::Observations;
-use crate::placement::failed_pools::failure;
+use crate::observed::failures::failure;
 use crate::status::evacuation::rebuild_error;
 use crate::status::health::check;
 

@@ -10,10 +10,11 @@ use stor_proto::satellite::{DeviceUse, EngineState, EngineStatus, ReplicaState a
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
+use crate::observed::failures;
 use crate::observed::{LOST_AFTER, Observations};
 use crate::offline_use::{self, OfflineUse};
 use crate::placement::rebalance::locality;
-use crate::placement::{failed_pools, slow_replicas};
+use crate::placement::slow_replicas;
 use crate::{drbd_device, recovery};
 
 /// Like [`volume`], with the volume's format and the use of its devices.
@@ -192,7 +193,7 @@ fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
             error
         };
         (ReplicaState::Failed, reason)
-    } else if let Some(pool) = failed_pools::failure(observed, &member.node, &location.pool) {
+    } else if let Some(pool) = failures::failure(observed, &member.node, &location.pool) {
         (
             ReplicaState::Failed,
             format!("pool {} has failed: {}", pool.name, pool.error),

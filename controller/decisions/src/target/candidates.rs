@@ -9,7 +9,7 @@ use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::Milestone;
 
 use super::{Facts, reported};
-use crate::placement::failed_pools::is_unusable;
+use crate::observed::failures::is_unusable;
 
 /// Maximum number of nodes whose obstacles a message lists.
 const MAX_LISTED: usize = 4;

@@ -16,7 +16,7 @@ use stor_replication::volume_row::SyncState;
 
 use crate::checksums;
 use crate::observed::Observations;
-use crate::placement::failed_pools::is_unusable;
+use crate::observed::failures::is_unusable;
 
 /// From this many damaged sectors, a disk is suspect. Healthy disks also lose a sector now and then.
 const REPEATED_ERRORS: u64 = 3;
@@ -93,17 +93,22 @@ pub fn is_rolled_back(volume: &Volume, id: ReplicaId, observed: &Observations) -
     report.is_some_and(|report| Milestone(report.milestone).is_older_than(volume.row.milestone()))
 }
 
+/// The number of sectors that a replica has found damaged in itself, since its node started.
+fn unrepaired(volume: &Volume, id: ReplicaId, observed: &Observations) -> u64 {
+    let state = checksums::of_replica(volume, id, observed).unwrap_or_default();
+    state.errors.saturating_sub(state.repaired)
+}
+
+/// The number of sectors that none of the replicas had that could be read at the time.
+fn lost(volume: &Volume, observed: &Observations) -> u64 {
+    checksums::damage(volume, observed).lost.len() as u64
+}
+
 /// Judges a replica. Sectors that all replicas have lost do not count against it.
 pub fn of_replica(volume: &Volume, id: ReplicaId, observed: &Observations) -> Verdict {
-    let (damage, state) = (
-        &volume.damage,
-        checksums::of_replica(volume, id, observed).unwrap_or_default(),
-    );
-    let unrepaired = state.errors.saturating_sub(state.repaired);
-    let has_own_damage = || {
-        damage.replicas.contains_key(&id)
-            || unrepaired > checksums::damage(volume, observed).lost.len() as u64
-    };
+    let damage = &volume.damage;
+    let has_own_damage =
+        || damage.replicas.contains_key(&id) || unrepaired(volume, id, observed) > lost(volume, observed);
     // An older release gave up such a scrub, and did not record where it had found damage.
     let was_given_up = damage.unchecked.is_empty()
         && volume
@@ -126,7 +131,7 @@ pub fn of_replica(volume: &Volume, id: ReplicaId, observed: &Observations) -> Ve
 /// Whether a volume has lost sectors, or may have because all of its replicas are damaged.
 pub fn lacks_sectors(volume: &Volume, observed: &Observations) -> bool {
     let is_damaged = |id| of_replica(volume, id, observed) == Verdict::Damaged(Defect::Sectors);
-    !checksums::damage(volume, observed).lost.is_empty() || volume.row.in_sync().all(is_damaged)
+    lost(volume, observed) > 0 || volume.row.in_sync().all(is_damaged)
 }
 
 fn of_disk(volume: &Volume, id: ReplicaId) -> Verdict {
@@ -153,6 +158,20 @@ pub struct Objection {
 }
 
 impl Objection {
+    fn of_lost_sectors(volume: &Volume, stays: ReplicaId, goes: ReplicaId) -> Self {
+        let [stays, goes] =
+            [stays, goes].map(|id| volume.row.replicas.get(&id).map_or("", |member| &member.node));
+        let name = &volume.name;
+        Self {
+            verdict: Verdict::Damaged(Defect::Sectors),
+            reason: format!("replica on node {stays} has lost sectors"),
+            remedy: format!(
+                "with node {goes} online, run storctl volume scrub {name} --wait; if that node is gone, overwrite or \
+                 accept the lost sectors: storctl volume describe {name}"
+            ),
+        }
+    }
+
     /// Explains the verdict about a replica.
     pub fn new(volume: &Volume, id: ReplicaId, verdict: Verdict) -> Self {
         let node = volume.row.replicas.get(&id).map_or("", |member| &member.node);
@@ -191,10 +210,22 @@ pub fn objection(
 ) -> Option<Objection> {
     let judge = |id: &ReplicaId| (of_replica(volume, *id, observed), *id);
     let holds_data = |id: &&ReplicaId| {
-        volume.row.in_sync().any(|member| member == **id) && !is_unusable(volume, **id, observed)
+        volume.row.replicas.get(id).is_some_and(|member| !member.is_new())
+            && !is_unusable(volume, **id, observed)
     };
-    let (given_up, _) = goes.iter().filter(holds_data).map(judge).min()?;
-    let (verdict, id) = stays.iter().map(judge).min()?;
+    let (goes, lost): (Vec<_>, _) = (goes.iter().filter(holds_data).collect(), lost(volume, observed));
+    let (verdict, id) = stays.iter().map(judge).min().filter(|_| !goes.is_empty())?;
+    // It may have been away when the sectors were found to be lost.
+    if let Some(other) = goes.iter().find(|id| unrepaired(volume, ***id, observed) < lost) {
+        return Some(Objection::of_lost_sectors(volume, id, **other));
+    }
+    let in_sync = goes
+        .into_iter()
+        .filter(|id| volume.row.in_sync().any(|member| member == **id));
+    let Some((given_up, _)) = in_sync.map(judge).min() else {
+        // A replica that is out of sync still has most sectors.
+        return (verdict == Verdict::Damaged(Defect::Sectors)).then(|| Objection::new(volume, id, verdict));
+    };
     let is_enough = match verdict {
         Verdict::Good => true,
         Verdict::Suspect(Doubt::FailingDisk) => given_up != Verdict::Good,

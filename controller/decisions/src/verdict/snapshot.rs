@@ -8,7 +8,7 @@ use stor_replication::ids::ReplicaId;
 
 use super::{Defect, Doubt, Verdict, is_rolled_back, of_disk};
 use crate::observed::Observations;
-use crate::placement::failed_pools::failure;
+use crate::observed::failures::failure;
 
 /// A ready replica of a snapshot, with what is known about it.
 #[derive(Clone, Copy, Debug)]

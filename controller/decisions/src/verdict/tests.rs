@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::checksums::{CheckState, ChecksumPhase};
+use stor_catalogue::checksums::{CheckState, ChecksumPhase, Sighting};
 use stor_catalogue::snapshot::Snapshot;
 use stor_proto::satellite::{SnapshotReplicaState, SnapshotReplicaStatus, Status};
 
@@ -105,6 +105,28 @@ fn a_replica_is_given_up_only_for_a_good_one() {
             expected,
             "{stays} stays, {goes} goes"
         );
+    }
+}
+
+#[test]
+fn a_replica_that_was_away_is_kept_while_the_others_lack_sectors() {
+    let observed = Observations::new(BTreeMap::new(), Instant::now());
+    for (stays, has_lost, is_kept) in [
+        ("good", false, false),
+        ("unchecked", false, false),
+        ("damaged", false, true),
+        ("good", true, true),
+    ] {
+        let mut volume = Volume {
+            row: samples::volume().row,
+            ..volume([stays, "good"])
+        };
+        volume
+            .damage
+            .lost
+            .extend(has_lost.then(|| (0, Sighting::default())));
+        let found = objection(&volume, &[ReplicaId(0)], &[ReplicaId(1)], &observed);
+        assert_eq!(found.is_some(), is_kept, "{stays} {has_lost}");
     }
 }
 

@@ -14,7 +14,7 @@ use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::replicas::reject_data_loss;
 use stor_cluster::removal_guard::{self, about_replicas, about_snapshot};
 use stor_decisions::observed::Observations;
-use stor_decisions::placement::failed_pools::has_failed;
+use stor_decisions::observed::failures::has_failed;
 use stor_proto::Features;
 use stor_replication::ids::ReplicaId;
 

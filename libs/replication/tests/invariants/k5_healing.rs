@@ -89,6 +89,28 @@ fn conversion_does_not_certify_replicas_that_differ() {
     assert_eq!(stack.status(A).mode, Mode::On);
 }
 
+#[test]
+fn conversion_reads_32_mib_per_second() {
+    let mut stack = Stack::new(&[A, B], Mode::Off);
+    for mebibyte in 0..8 {
+        stack.write(mebibyte * 256, &[1; 256]);
+    }
+    stack.settle();
+    for id in [A, B] {
+        stack.tell(id, Event::Checksums(true));
+    }
+    let mut run_until_below = |bytes| {
+        (1..1000).find(|_| {
+            stack.run(10);
+            stack.status(A).unconfirmed_bytes < bytes
+        })
+    };
+    run_until_below(8 << 20).unwrap();
+    // The other 7 MiB take 219 ms. Each read waits for a tick of 10 ms.
+    let ticks = run_until_below(1).unwrap();
+    assert!((20..40).contains(&ticks), "{ticks}");
+}
+
 /// Returns a volume whose replica B has missed the write of 5 to sector 1.
 fn degraded() -> Stack {
     let mut stack = written(&[A, B]);

@@ -144,6 +144,13 @@ fn new_nodes_get_their_share_with_fewest_moves() {
 }
 
 #[test]
+fn a_failing_disk_gets_no_share() {
+    let mut cluster = Cluster::new(&[100; 4], &[5; 6]);
+    cluster.nodes[3].pools[0].is_failing = true;
+    assert_eq!(cluster.rebalance(), [4, 4, 4, 0]);
+}
+
+#[test]
 fn share_of_replicas_is_proportional_to_capacity() {
     assert_eq!(
         Cluster::new(&[100, 100, 200, 200], &[2; 12]).rebalance(),

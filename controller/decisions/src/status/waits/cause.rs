@@ -7,7 +7,7 @@ use stor_replication::ids::ReplicaId;
 
 use super::{engine, engine_on, held_move};
 use crate::observed::Observations;
-use crate::placement::failed_pools::has_failed;
+use crate::observed::failures::has_failed;
 use crate::placement::slow_replicas;
 use crate::status::volume::{failure, user_attachments};
 use crate::verdict::{Objection, is_rolled_back};

@@ -115,6 +115,10 @@ fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
     let counters = engine.and_then(|engine| engine.counters.as_ref());
     let copied = counters.map_or(0, |c| c.resynced_bytes.wrapping_add(c.repaired_bytes));
     for (id, member) in &row.row.replicas {
+        if held_move(row, *id, observed).is_some() {
+            pending.push(timed(Operation::Remove(*id), copied));
+            continue;
+        }
         // An offline or failed replica is reported immediately by separate health checks.
         let creating = row
             .locations
@@ -133,7 +137,7 @@ fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
             ));
         } else if faulty {
             pending.push(timed(Operation::Replica(*id), 0));
-        } else if member.pending_removal || held_move(row, *id, observed).is_some() {
+        } else if member.pending_removal {
             pending.push(timed(Operation::Remove(*id), copied));
         }
     }

@@ -96,6 +96,9 @@ impl<'a> NewMetadata<'a> {
         } else if spec.downloaded || spec.source.is_some() {
             maps = TableMaps::unknown(spec.size);
         }
+        if let Some(key) = spec.source.filter(|_| !spec.downloaded) {
+            file.mark_known_damage(&spec.store, key, &mut maps)?;
+        }
         file.write_pages(maps.pages())?;
         Ok(if maps.unconfirmed.is_clear() {
             Mode::On

@@ -4,12 +4,14 @@
 use std::io;
 use std::sync::Arc;
 
-use stor_replication::checksum::{PAGE_SPAN, TableMaps};
+use stor_replication::checksum::{
+    ENTRIES, PAGE_SPAN, TableMaps, damaged, decode_table_page, encode_table_page,
+};
 use stor_replication::metadata_format::{PAGE, PageId};
-use stor_replication::range::{ByteRange, REGION};
+use stor_replication::range::{ByteRange, REGION, SECTOR};
 
-use super::PageFile;
 use super::place::Place;
+use super::{PageFile, slot_of};
 use crate::pool::checked::{Table, checksum_of};
 use crate::pool::data::ReplicaData;
 use crate::pool::snapshots::SnapshotReplicaKey;
@@ -22,6 +24,45 @@ impl ReplicaStore {
         let file = place.create(size)?;
         file.write_pages(TableMaps::unknown(size).pages())?;
         place.seal(&file, size)
+    }
+}
+
+impl PageFile {
+    /// Marks the sectors of a new replica that a comparison has found damaged in its source, and that the source's
+    /// table does not cover. A conversion would otherwise confirm them.
+    //= docs/dev/replication.md#K8
+    pub(in crate::pool) fn mark_known_damage(
+        &self,
+        store: &ReplicaStore,
+        source: SnapshotReplicaKey,
+        maps: &mut TableMaps,
+    ) -> io::Result<()> {
+        let known = store.findings(source, |found| found.damaged.clone());
+        let sectors = std::iter::successors(known.next_set(0), |sector| known.next_set(sector + 1));
+        let mut offsets: Vec<_> = sectors.map(|sector| sector * SECTOR).collect();
+        offsets.retain(|offset| maps.unconfirmed.get(offset / REGION));
+        for offsets in offsets.chunk_by(|one, other| one / PAGE_SPAN == other / PAGE_SPAN) {
+            let (data, index) = (
+                store.open_snapshot(source)?,
+                offsets.first().map_or(0, |first| first / PAGE_SPAN),
+            );
+            let stored = maps
+                .occupied
+                .get(index)
+                .then(|| self.read(PageId::Table(index).offset(false), PAGE))
+                .transpose()?;
+            let mut entries = stored
+                .and_then(|bytes| decode_table_page(index, &bytes))
+                .unwrap_or([0; ENTRIES]);
+            for offset in offsets {
+                if let Some(entry) = entries.get_mut(slot_of(*offset).1) {
+                    *entry = damaged(checksum_of(&data.inspect(ByteRange::new(*offset, SECTOR))?.data));
+                }
+            }
+            self.write_pages([encode_table_page(index, &entries)])?;
+            maps.occupied.set(index);
+        }
+        Ok(())
     }
 }
 
