@@ -193,11 +193,17 @@ impl Apply<'_> {
         let has_ended = !args.state.pending && before.is_some_and(|check| check.state.pending);
         let (was_damaged, is_for_clone) = (copy.condition.check.damaged > 0, args.rate == 0);
         if has_ended && self.feature_version >= VERDICTS {
+            if !args.unverified && args.state.loss().is_none_or(|found| found.is_complete) {
+                // The volume's list may have been out of date, with sectors that had been overwritten.
+                let still_lost = snapshot
+                    .inherited_loss
+                    .iter()
+                    .filter(|offset| args.state.offsets.contains(offset));
+                self.set_inherited_loss(&snapshot, &still_lost.collect::<Vec<_>>())
+                    .await?;
+            }
             if args.state.damaged > 0 {
                 self.pass_loss_to_dependents(args.snapshot).await?;
-            } else if !args.unverified {
-                // The volume's list was out of date: the sectors had been overwritten.
-                self.set_inherited_loss(&snapshot, &[]).await?;
             }
         }
         if has_ended && args.unverified && !is_for_clone {

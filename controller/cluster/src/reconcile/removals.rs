@@ -184,7 +184,7 @@ impl GuardedRemovals {
             .all(|one| one.verdict != Verdict::Suspect(Doubt::Unverified))
         {
             copies.retain(stays);
-            if copies.len() > 1 {
+            if copies.len() != 1 {
                 return None;
             }
         }
