@@ -115,6 +115,7 @@ fn lost_sector_refuses_a_partial_write_and_ends_with_a_discard_or_a_restore() ->
         storctl(cluster, "snapshot rollback db1@damaged --yes", 0)?;
         storctl(cluster, "backup restore db1@good --into db1 --yes", 0)?;
         check_replicas(cluster, "db1", content)?;
+        storctl(cluster, "volume scrub db1", 0)?;
         wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", false)
     })
 }
