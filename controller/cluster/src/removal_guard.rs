@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
 use stor_decisions::observed::Observations;
-use stor_decisions::observed::failures::{failure, is_unusable};
+use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::snapshot::{Judged, judge};
 use stor_decisions::verdict::{self, Defect, Objection, Verdict};
 use stor_proto::Features;
@@ -156,20 +156,24 @@ impl Evidence {
     /// The replicas of a snapshot that can be read.
     fn usable_copies<'a>(&'a self, snapshot: &'a Snapshot, volume: Option<&Volume>) -> Vec<Judged<'a>> {
         let (name, mut all) = (snapshot.id.to_string(), judge(snapshot, volume, &self.observed));
-        all.retain(|Judged { id, copy, .. }| {
-            let is_confirmed = match self.answers.get(&(copy.node.clone(), snapshot.volume)) {
-                Some(Some(answer)) => answer
-                    .snapshots
-                    .iter()
-                    .any(|key| key.snapshot_id == name && key.replica == id.0),
-                Some(None) => {
-                    let report = self.observed.snapshot_replica(&copy.node, snapshot.id, *id);
-                    report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
-                }
-                None => false,
-            };
-            is_confirmed && failure(&self.observed, &copy.node, &copy.pool).is_none()
-        });
+        all.retain(
+            |Judged {
+                 id, copy, is_online, ..
+             }| {
+                let is_confirmed = match self.answers.get(&(copy.node.clone(), snapshot.volume)) {
+                    Some(Some(answer)) => answer
+                        .snapshots
+                        .iter()
+                        .any(|key| key.snapshot_id == name && key.replica == id.0),
+                    Some(None) => {
+                        let report = self.observed.snapshot_replica(&copy.node, snapshot.id, *id);
+                        report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
+                    }
+                    None => false,
+                };
+                is_confirmed && *is_online
+            },
+        );
         all
     }
 

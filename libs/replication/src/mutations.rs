@@ -157,6 +157,7 @@ mod list {
         LossesTie "R8" "all losses detected in one epoch count as equally old";
         FlushDespiteLostWrites "R8" "flushes complete while a replica has unrepaired lost writes";
         LastIntactRemoved "R8" "the last authoritative replica is removed without a grace period";
+        LastIntactRemovedAtStart "R8" "a starting engine removes the last authoritative replica without a grace period";
         LossServed "R8" "an inherited client is served although no replica is authoritative";
         NewcomerIgnored "R8" "the device fails although a joining replica has all writes";
         AnyHonours "R8" "a replica that lost writes acknowledged to the client is used as the source";

@@ -70,7 +70,7 @@ impl Follower {
 }
 
 /// Warns if a finished backup has data that nothing could verify.
-fn warn_of_unverified(job: &BackupJob) {
+pub(crate) fn warn_of_unverified(job: &BackupJob) {
     if job.unverified {
         note(&format!(
             "warning: the {} has {}",

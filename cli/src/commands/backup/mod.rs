@@ -23,6 +23,7 @@ use crate::wait::through_outage;
 use crate::{parse, watch};
 pub(crate) use direct::run as run_without_cluster;
 use job::Follower;
+pub(crate) use job::warn_of_unverified;
 
 /// Subcommands of `storctl backup`.
 #[derive(Debug, Subcommand)]

@@ -12,6 +12,7 @@ use stor_api::objects::{
     BackupJob, BackupJobKind, BackupJobState, Schedule, ScheduleRun, ScheduleState, SnapshotState,
 };
 
+use crate::commands::backup::warn_of_unverified;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;
@@ -96,10 +97,11 @@ async fn wait(context: &Context, run: &ScheduleRun) -> Result<(), Failure> {
         for volume in seen.complete.iter().chain(failures.keys()) {
             pending.remove(volume);
         }
-        seen.jobs.retain(|job| !job.state.is_finished());
+        let finished: Vec<_> = seen.jobs.extract_if(.., |job| job.state.is_finished()).collect();
         // A schedule whose runs overlap never stops running.
         let is_superseded = seen.schedule.last_run.as_ref() != Some(&run.run) && pending.is_empty();
         if seen.jobs.is_empty() && (seen.schedule.state != ScheduleState::Running || is_superseded) {
+            finished.iter().for_each(warn_of_unverified);
             break;
         }
         let reason = seen.jobs.iter().find_map(|job| job.reason.clone());

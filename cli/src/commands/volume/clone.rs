@@ -39,27 +39,20 @@ pub(super) async fn clone(
     }
     let operation = format!("creation of volume {}", spec.name);
     let volume = wait::until(context, &operation, || poll_clone(context, source, &spec.name)).await?;
-    warn_of_loss(context, &spec.name).await?;
+    warn_of_loss(context, &spec.name).await;
     context.out.created(existing, &volume, |volume| {
         created_from_message(volume, source, true)
     })
 }
 
-/// Warns if a new volume has sectors that its source had lost.
-pub(super) async fn warn_of_loss(context: &Context, name: &str) -> Result<(), Failure> {
-    if !context
-        .client
-        .volume_details(name)
-        .await?
-        .checksums
-        .lost_offsets
-        .is_empty()
-    {
+/// Warns if a new volume has sectors that its source had lost. The volume exists, so a failed query is no error.
+pub(super) async fn warn_of_loss(context: &Context, name: &str) {
+    let details = context.client.volume_details(name).await;
+    if details.is_ok_and(|details| !details.checksums.lost_offsets.is_empty()) {
         note(&format!(
             "warning: volume {name} has lost sectors, as its source does; list them with `storctl volume describe {name}`"
         ));
     }
-    Ok(())
 }
 
 async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollResult<Volume>, Failure> {

@@ -292,7 +292,7 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let mut volume = context.client.restore(&from.volume, &from.name, &spec).await?;
     if !context.no_wait {
         volume = wait_until_created(context, &spec.name).await?;
-        clone::warn_of_loss(context, &spec.name).await?;
+        clone::warn_of_loss(context, &spec.name).await;
     }
     context.out.created(existing, &volume, |volume| {
         created_from_message(volume, &from.to_string(), !context.no_wait)

@@ -203,20 +203,20 @@ pub fn reject_data_loss(
         return Ok(());
     };
     let name = &volume.name;
-    if matches!(&risk, Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs))
-        && !options.force
-    {
-        return Err(OperationError::Conflict(Explanation::boxed(
-            format!("this might be the only correct replica of volume {name}"),
-            format!(
-                "Its replicas {}.",
-                volume.describe_mismatches().unwrap_or_default()
-            ),
-            "repair the mismatches first, or add --force if you know that this replica is the damaged one",
-        )));
-    }
     match risk {
-        Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs) => return Ok(()),
+        Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs) => {
+            if options.force {
+                return Ok(());
+            }
+            return Err(OperationError::Conflict(Explanation::boxed(
+                format!("this might be the only correct replica of volume {name}"),
+                format!(
+                    "Its replicas {}.",
+                    volume.describe_mismatches().unwrap_or_default()
+                ),
+                "repair the mismatches first, or add --force if you know that this replica is the damaged one",
+            )));
+        }
         _ if options.force && !volume.protected => return Ok(()),
         _ if options.force => {
             return Err(Rejected::Protected {

@@ -197,6 +197,27 @@ fn removal_of_the_last_authoritative_replica_is_deferred() {
 }
 
 #[test]
+fn starting_engine_keeps_the_last_authoritative_replica() {
+    let mut unclean = row(&[A, B, C], &[], 1);
+    unclean.clean_before = false;
+    let mut rig = Rig::new(unclean, true, None);
+    rig.dirty.insert(A, 1);
+    rig.info.get_mut(&B).unwrap().loss = lost(3);
+    rig.offline.push(C);
+    rig.run(1000);
+    rig.take_offline(A);
+    rig.bring_online(A);
+    rig.run_if(1000, |sent| sent.replica != A);
+    let open = rig.take(Kind::Open, A);
+    rig.reject(&open, Status::NoSpace);
+    rig.offline.push(A);
+    rig.run(20_000);
+    assert_eq!(rig.proposed, []);
+    rig.run(15_000);
+    assert_eq!(rig.proposed.len(), 1);
+}
+
+#[test]
 fn repaired_replica_stays_authoritative_if_clearing_its_marker_is_lost() {
     let mut rig = Rig::new(row(&[A, B], &[], 2), true, None);
     rig.dirty.insert(A, 1);

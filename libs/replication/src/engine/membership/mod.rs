@@ -233,7 +233,11 @@ impl<P: Payload> Engine<P> {
         let authoritative_stays = self
             .in_sync_peers()
             .any(|(replica, peer)| stays(replica) && peer.is_authoritative());
-        if self.has_unrepaired_loss() && !authoritative_stays {
+        // A starting engine does not know the divergent blocks yet.
+        let may_have_loss = self.starts_unclean()
+            && self.in_sync_peers().any(|(_, peer)| peer.is_authoritative())
+            && !mutation!(LastIntactRemovedAtStart);
+        if (self.has_unrepaired_loss() || may_have_loss) && !authoritative_stays {
             // The replicas to remove hold acknowledged writes that no remaining replica has. Wait, because
             // they may reconnect.
             let since = *self.removal_deferred_since.get_or_insert(now);
@@ -370,10 +374,15 @@ impl<P: Payload> Engine<P> {
     /// Returns how long an in-sync replica may be offline before it is removed.
     //= docs/dev/replication.md#R5
     fn grace(&self) -> Duration {
-        match self.phase {
-            Phase::Starting { .. } if !self.row.clean_before && !mutation!(NoGrace) => START_GRACE,
-            _ => UNREACHABLE_AFTER,
+        if self.starts_unclean() && !mutation!(NoGrace) {
+            START_GRACE
+        } else {
+            UNREACHABLE_AFTER
         }
+    }
+
+    fn starts_unclean(&self) -> bool {
+        matches!(self.phase, Phase::Starting { .. }) && !self.row.clean_before
     }
 
     pub(super) fn propose(&mut self, change: Change, adding: Option<ReplicaId>, out: &mut Vec<Command<P>>) {

@@ -41,11 +41,12 @@ impl PageFile {
         let sectors = std::iter::successors(known.next_set(0), |sector| known.next_set(sector + 1));
         let mut offsets: Vec<_> = sectors.map(|sector| sector * SECTOR).collect();
         offsets.retain(|offset| maps.unconfirmed.get(offset / REGION));
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let data = store.open_snapshot(source)?;
         for offsets in offsets.chunk_by(|one, other| one / PAGE_SPAN == other / PAGE_SPAN) {
-            let (data, index) = (
-                store.open_snapshot(source)?,
-                offsets.first().map_or(0, |first| first / PAGE_SPAN),
-            );
+            let index = offsets.first().map_or(0, |first| first / PAGE_SPAN);
             let stored = maps
                 .occupied
                 .get(index)
