@@ -6,9 +6,10 @@ use stor_replication::ids::{ConnId, ReplicaId};
 use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, decide};
 use stor_replication::wire::{Header, Kind, Status, flags};
 
+use super::disk::BLOCK;
 use super::oracle::NEVER;
 use super::targeted_faults::Trigger;
-use super::world::{CONTROLLER, EngineProcess, MS, SECOND, SimEvent, World};
+use super::world::{CONTROLLER, EngineProcess, MS, SECOND, SIZE, SimEvent, World};
 
 impl World {
     /// Sends a proposal to the catalogue as the engine's driver does, and retries until a response arrives.
@@ -334,9 +335,23 @@ impl World {
         self.after(delay, SimEvent::StartEngine { node, row, client });
     }
 
+    /// Returns whether the lost machine has the only in-sync replica that can read some block.
+    fn needs_lost_machine(&self) -> bool {
+        let (lost, others): (Vec<_>, Vec<_>) = self
+            .row
+            .in_sync()
+            .filter_map(|replica| self.node_of(replica))
+            .partition(|node| Some(*node) == self.lost_machine);
+        let is_unreadable = |block: u64| {
+            let mut disks = others.iter().filter_map(|node| self.nodes[*node].store.as_ref());
+            disks.all(|(_, disk)| disk.bad.contains(&block) || disk.damage.contains_key(&block))
+        };
+        !lost.is_empty() && (0..SIZE / BLOCK).any(is_unreadable)
+    }
+
     /// Lowers the minimum in-sync count as an operator eventually would (R16). This applies when an offline
-    /// replica cannot be removed, and its missing promise or repair blocks the resync of a replacement. All
-    /// other stalls must resolve without the operator.
+    /// replica cannot be removed, and its missing promise, its repair or a block that only it can read blocks the
+    /// resync of a replacement. All other stalls must resolve without the operator.
     fn lower_minimum_if_blocked(&mut self) {
         let overdue = self.lost_machine.is_some() && self.now > self.lost_machine_at + 300 * SECOND;
         let is_blocked = |process: &EngineProcess| {
@@ -347,7 +362,7 @@ impl World {
         let mut current = self.engines.values().filter(|process| process.epoch == epoch);
         // The same applies to an in-sync replica that was rolled back.
         let overdue = overdue || self.has_rolled_back_replica();
-        if overdue && self.row.min_in_sync > 1 && current.any(is_blocked) {
+        if overdue && self.row.min_in_sync > 1 && (current.any(is_blocked) || self.needs_lost_machine()) {
             self.row.min_in_sync = 1;
             self.row.revision += 1;
             self.broadcast_row();

@@ -361,10 +361,17 @@ impl World {
                 };
                 let flushed = self.oracle.flushed(done.started, oldest, lost);
                 self.check_flushed(&flushed);
-                let durable = |rewritten_at: &u64| *rewritten_at < done.started;
-                let recovered = self
-                    .rewritten
-                    .extract_if(.., |_, rewritten_at| durable(rewritten_at));
+                // A read from before the write may still fail, for example in a paused engine.
+                let is_being_read = |block: u64, before: u64| {
+                    let mut ops = self.clients.values().flat_map(|client| client.ops.values());
+                    ops.any(|op| {
+                        op.started < before
+                            && matches!(op.request, Request::Read(range) if range.units(BLOCK).contains(&block))
+                    })
+                };
+                let recovered = self.rewritten.extract_if(.., |block, rewritten_at| {
+                    *rewritten_at < done.started && !is_being_read(*block, *rewritten_at)
+                });
                 for (block, _) in recovered {
                     self.ever_bad.remove(&block);
                 }
