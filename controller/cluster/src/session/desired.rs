@@ -229,7 +229,13 @@ fn add_snapshots(
             continue;
         };
         engine.freeze = freeze::request(one, volume, node);
-        if !engine.forwards && one.phase == SnapshotPhase::Creating && !one.awaits_freeze() {
+        // An engine that stops would fail the snapshot. Without clients it stops at once, and the next one takes it.
+        let is_ending = engine.stop
+            && volume
+                .attachment
+                .as_ref()
+                .is_some_and(|one| one.purpose != Purpose::User);
+        if !engine.forwards && !is_ending && one.phase == SnapshotPhase::Creating && !one.awaits_freeze() {
             engine.snapshot_id = one.id.to_string();
             engine.snapshot_hold = one.awaits_commit();
         }

@@ -118,3 +118,32 @@ async fn deltas_follow_the_catalogue_and_name_only_changed_volumes() {
         }
     }
 }
+
+#[tokio::test]
+async fn snapshot_goes_to_a_stopping_engine_only_if_a_user_can_keep_it_running() {
+    use stor_catalogue::command::{Attach, Detach, Purpose};
+    for purpose in [Purpose::User, Purpose::Maintenance] {
+        let mut c = with_volume().await;
+        let attach = Attach {
+            purpose,
+            ..attach(1, "s1", 0)
+        };
+        let detach = Detach {
+            volume: id(1),
+            expect: Epoch(1),
+            force: false,
+        };
+        for action in [
+            Action::Attach(attach),
+            Action::Detach(detach),
+            create_snapshots(1, "a", &[1]),
+        ] {
+            c.run(action).await.unwrap();
+        }
+        let (signer, _) = stor_attach_token::Signer::generate().unwrap();
+        let state = desired::load(&mut c.conn, "s1", Issuer::new(&signer, "s1")).await;
+        let engine = &state.unwrap().unwrap().engines[0];
+        assert!(engine.stop);
+        assert_eq!(engine.snapshot_id.is_empty(), purpose == Purpose::Maintenance);
+    }
+}
