@@ -220,7 +220,17 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(true);
         }
-        self.delete_snapshot_replica(id, replica, node).await?;
+        let mut others = snapshot.replicas.iter().filter(|(other, _)| **other != replica);
+        if self.feature_version >= VERDICTS
+            && others.any(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready)
+        {
+            // A table or a truncated file may remain, and no rebuild replaces it if the volume leaves the node.
+            self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
+                .await?;
+            self.touch(node).await?;
+        } else {
+            self.delete_snapshot_replica(id, replica, node).await?;
+        }
         // A node that is rebuilding from this snapshot replica must choose another source.
         self.touch_snapshot(&snapshot).await?;
         let message = format!(

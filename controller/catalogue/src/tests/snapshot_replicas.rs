@@ -267,8 +267,14 @@ async fn old_snapshot_replica_stays_until_every_replica_has_one() {
 
 #[tokio::test]
 async fn lost_snapshot_replica_is_removed_and_rebuilt() {
-    use SnapshotReplicaPhase::{Creating, Ready};
+    use SnapshotReplicaPhase::{Creating, Deleting, Ready};
     let mut c = attached().await;
+    c.run(Action::InitCluster {
+        id: Uuid::from_u128(5),
+    })
+    .await
+    .unwrap();
+    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
     create_snapshot(&mut c, &[0, 1], 0).await;
     assert_eq!(
         c.run(lost("s1", 1)).await,
@@ -276,6 +282,11 @@ async fn lost_snapshot_replica_is_removed_and_rebuilt() {
         "a report from another node is ignored"
     );
     assert_eq!(c.run(lost("s2", 1)).await, Ok(Outcome::Changed));
+    assert_eq!(
+        snapshot_replicas(&mut c).await,
+        [at(0, "s1", Ready), at(1, "s2", Deleting)]
+    );
+    c.run(report("s2", &[1], &[])).await.unwrap();
     assert_eq!(snapshot_replicas(&mut c).await, [at(0, "s1", Ready)]);
     // The volume replica next to the last snapshot replica leaves the in-sync set. The remaining one has
     // none.
