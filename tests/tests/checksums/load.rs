@@ -78,9 +78,15 @@ fn run(
         volume.check_scrub_is_clean()?;
         wait::until(wait::LONG, "the errors are counted", || {
             // The next engine repairs the regions that a resync's engine left dirty, and may overwrite damage unread.
-            let least = if volume.get()?.replicas.len() > 2 { 1 } else { 5 };
-            let pool = storctl(cluster, "pool describe sp01 --node s2", 0)?;
-            Ok((least..=5).any(|count| pool.contains(&format!("{count} ({count} repaired)"))))
+            // Only the source of the resync is then sure to have met its own.
+            let (least, nodes) = if volume.get()?.replicas.len() > 2 {
+                (1, &BOTH[..])
+            } else {
+                (5, &BOTH[1..])
+            };
+            let describe = |node| storctl(cluster, &format!("pool describe sp01 --node {node}"), 0);
+            let pools = nodes.iter().map(describe).collect::<anyhow::Result<String>>()?;
+            Ok((least..=5).any(|count| pools.contains(&format!("{count} ({count} repaired)"))))
         })?;
         fio(cluster, volume, "read", 2)?;
         ensure!(fio(cluster, volume, "read", 1).is_err(), "fio does not verify");
