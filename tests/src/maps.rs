@@ -21,6 +21,8 @@ const MAGIC: &[u8; 4] = b"StP1";
 pub const SUPERBLOCK: [u64; 2] = [0, PAGE as u64];
 /// Offsets of the two copies of the dirty map's first page, which covers 31 GiB.
 pub const DIRTY: [u64; 2] = [2 * PAGE as u64, 3 * PAGE as u64];
+/// Offset of the checksum table.
+pub const TABLE: u64 = (2 << 30) + (32 << 20);
 
 /// Reads both copies of the superblock.
 pub fn superblocks(metadata: &Path) -> anyhow::Result<[[u8; PAGE]; 2]> {

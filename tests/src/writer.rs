@@ -48,6 +48,8 @@ struct Shared {
     reads: AtomicU64,
     reconnects: AtomicU64,
     ended: AtomicU64,
+    /// Milliseconds that are added to [`REQUEST_INTERVAL`].
+    delay: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -99,6 +101,11 @@ impl Writer {
             );
         }
         Ok(Self { shared, threads })
+    }
+
+    /// Lets each thread wait `millis` longer between its requests.
+    pub fn slow_down(&self, millis: u64) {
+        self.shared.delay.store(millis, Ordering::SeqCst);
     }
 
     /// Number of acknowledged writes so far.
@@ -243,7 +250,10 @@ impl Worker {
         while !self.shared.stop.load(Ordering::SeqCst) {
             count += 1;
             match self.step(count) {
-                Ok(Step::Continue) => thread::sleep(REQUEST_INTERVAL),
+                Ok(Step::Continue) => {
+                    let delay = Duration::from_millis(self.shared.delay.load(Ordering::SeqCst));
+                    thread::sleep(REQUEST_INTERVAL + delay);
+                }
                 Ok(Step::End) => break,
                 Err(error) => {
                     self.shared.state().failures.push(format!("{error:#}"));

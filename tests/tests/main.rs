@@ -22,6 +22,7 @@ mod monitoring;
 mod nemesis;
 mod power;
 mod programs;
+mod random;
 mod refusals;
 mod setup;
 mod snapshots;

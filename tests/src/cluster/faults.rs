@@ -181,8 +181,8 @@ impl Cluster {
         self.keep_logs_with_suffix("");
     }
 
-    /// Like [`Cluster::keep_logs`], for a test with several clusters.
-    pub fn keep_logs_with_suffix(&self, suffix: &str) {
+    /// Like [`Cluster::keep_logs`], for a test with several clusters. Returns the directory.
+    pub fn keep_logs_with_suffix(&self, suffix: &str) -> PathBuf {
         let name = thread::current().name().unwrap_or("test").replace("::", "-") + suffix;
         let to = std::env::temp_dir().join("stor-tests-failed").join(name);
         _ = fs::remove_dir_all(&to);
@@ -213,6 +213,7 @@ impl Cluster {
             _ = fs::copy(&path, to.join(path.file_name().unwrap_or_default()));
         }
         eprintln!("the cluster's logs are in {}", to.display());
+        to
     }
 }
 

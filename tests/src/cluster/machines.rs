@@ -298,6 +298,17 @@ impl Cluster {
         fs::rename(&new, &path).with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// Starts a daemon of a cluster on loopback with its wall clock offset by `seconds`.
+    pub fn start_with_wall_clock(&self, name: &str, seconds: i64) -> anyhow::Result<()> {
+        let variables = [
+            ("LD_PRELOAD", FAKETIME),
+            ("FAKETIME", &format!("{seconds:+}")),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ("NO_FAKE_STAT", "1"),
+        ];
+        self.start_one(name, &variables)
+    }
+
     /// Starts a daemon with its boot-time and monotonic clocks offset by `seconds`.
     pub fn start_shifted(&self, name: &str, seconds: i64) -> anyhow::Result<()> {
         self.run_script(name, &[], Some(seconds))

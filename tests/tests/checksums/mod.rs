@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use stor_tests::cluster::{self, Cluster};
+use stor_tests::maps::TABLE;
 use stor_tests::volume::Volume;
 use stor_tests::{maps, wait};
 
@@ -24,8 +25,6 @@ const SIZE: u64 = 8 << 20;
 /// Number of sectors that most tests write.
 const SLOTS: usize = 256;
 const BOTH: [&str; 2] = ["s1", "s2"];
-/// The offset of the checksum table in a metadata file.
-const TABLE: u64 = (2 << 30) + (32 << 20);
 
 fn with_damage(test: impl FnOnce(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     cluster::with(|cluster| cluster.expect_damage().and_then(|()| test(cluster)))

@@ -3,7 +3,7 @@
 #![allow(clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 
 mod commands;
-mod last_copy;
+mod empty_storage;
 mod ways_out;
 
 use stor_api::client::Filter;

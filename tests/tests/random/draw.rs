@@ -1,0 +1,234 @@
+//! Draws the steps of a run from its seed and from what the cluster lists.
+//!
+//! A fault that matters needs several steps on one object. So a run enables few features and faults (swarm testing),
+//! stays with one volume, repeats operations, and often follows a fault with something that meets it.
+
+use stor_tests::cluster::{CLIENT, STORAGE};
+use stor_tests::lossy::rng::LossRng;
+
+use super::operations::{DELETING, FEATURES, Group, OPERATIONS, REACTIONS, RESTARTS, SOAK_FAULTS};
+use super::verdicts::Outcome;
+use super::world::{SCHEDULED, World};
+
+const VOLUMES: [&str; 3] = ["a", "b", "c"];
+const FIRST_VOLUME: &str = "volume import NEW {dir}/image --replicas 2|2|2|3";
+const MAKE_ROOM: &str =
+    "volume export PEER {dir}/exported --force; volume detach PEER; volume delete PEER --snapshots";
+
+type Operation = (Group, u64, &'static str);
+
+pub(super) struct Draw {
+    rng: LossRng,
+    features: Vec<Group>,
+    faults: Vec<Group>,
+    may_restart: bool,
+    last: Option<Operation>,
+    /// The starts of the templates to draw next, the last one first.
+    reactions: Vec<&'static str>,
+    /// The volume that the steps are about.
+    volume: String,
+    /// Which of its snapshots and backups they are about, counted from the newest.
+    nth: usize,
+}
+
+impl Draw {
+    pub(super) fn new(seed: u64, may_restart: bool) -> Self {
+        let mut draw = Self {
+            rng: LossRng::new(seed),
+            features: vec![Group::Io],
+            faults: Vec::new(),
+            may_restart,
+            last: None,
+            reactions: Vec::new(),
+            volume: VOLUMES[0].to_owned(),
+            nth: 0,
+        };
+        let faults = [SOAK_FAULTS, if may_restart { RESTARTS } else { &[] }].concat();
+        let features = [DELETING, FEATURES, FEATURES].map(|groups| draw.pick(groups));
+        draw.features.extend(features);
+        draw.faults = (0..draw.pick(&[1, 2, 2, 3]))
+            .map(|_| draw.pick(&faults))
+            .collect();
+        draw
+    }
+
+    fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[usize::try_from(self.rng.below(items.len() as u64)).unwrap_or(0)].clone()
+    }
+
+    fn chance(&mut self, percent: u64) -> bool {
+        self.rng.below(100) < percent
+    }
+
+    /// The first step.
+    pub(super) fn cluster(&mut self) -> String {
+        let controllers = if self.faults.contains(&Group::Controllers) {
+            self.pick(&[1, 3, 3])
+        } else {
+            1
+        };
+        let file_systems = STORAGE.map(|_| self.pick(&["xfs", "ext4"]));
+        format!("cluster {controllers} {}", file_systems.join(" "))
+    }
+
+    fn among(&mut self, filter: impl Fn(&Operation) -> bool) -> Operation {
+        let found = OPERATIONS.iter().filter(|operation| filter(operation));
+        let weighted: Vec<_> = found
+            .flat_map(|operation| (0..operation.1).map(|_| *operation))
+            .collect();
+        self.pick(&weighted)
+    }
+
+    fn of_groups(&mut self, groups: &[Group]) -> Operation {
+        let group = self.pick(groups);
+        self.among(|operation| operation.0 == group)
+    }
+
+    fn operation(&mut self) -> Operation {
+        let Some(last) = self.last else {
+            return self.of_groups(&self.features.clone());
+        };
+        if let Some((_, reactions)) = REACTIONS.iter().find(|(start, _)| last.2.starts_with(start)) {
+            let count = self.pick(&[0, 1, 2, 2, 3, 3]);
+            self.reactions = (0..count).map(|_| self.pick(reactions)).collect();
+        }
+        if (self.faults.contains(&last.0) || self.reactions.is_empty()) && self.chance(20) {
+            return self.among(|operation| operation.0 == last.0);
+        }
+        if let Some(start) = self.reactions.pop() {
+            let reaction = self.among(|operation| operation.2.starts_with(start));
+            if self.may_restart || !RESTARTS.contains(&reaction.0) {
+                return reaction;
+            }
+        }
+        let groups = if self.chance(35) {
+            self.faults.clone()
+        } else {
+            self.features.clone()
+        };
+        self.of_groups(&groups)
+    }
+
+    /// Draws an operation, and runs its steps.
+    pub(super) fn advance(&mut self, world: &mut World) -> anyhow::Result<()> {
+        let was_fault = self.last.is_some_and(|last| !self.features.contains(&last.0));
+        if !world.faults.is_empty() && self.chance(if was_fault { 10 } else { 45 }) {
+            return world.step("heal").map(drop);
+        }
+        let usable = world.view.volumes.iter().filter(|one| !one.retired);
+        let names: Vec<_> = usable.map(|one| one.volume.name.clone()).collect();
+        if names.is_empty() {
+            return self.run(world, FIRST_VOLUME).map(drop);
+        }
+        if !names.contains(&self.volume) || self.chance(8) {
+            self.volume = self.pick(&names);
+        }
+        if self.chance(25) {
+            self.nth = self.pick(&[0, 0, 1, 1, 2]);
+        }
+        let operation = self.operation();
+        self.last = Some(operation);
+        let mut template = operation.2.to_owned();
+        if template.contains("COMMAND") {
+            let (_, _, command) = self.of_groups(&self.features.clone()[1..]);
+            template = template.replace("COMMAND", command.split("; ").next().unwrap_or_default());
+        } else if FEATURES.contains(&operation.0) && !template.contains("ok-to-stop") && self.chance(4) {
+            return self.run(world, &format!("{template} --dry-run")).map(drop);
+        }
+        let outcome = self.run(world, &template)?;
+        world.summary.count(operation.2, outcome, 1);
+        Ok(())
+    }
+
+    /// Runs the steps of a template, and returns the outcome of the last one.
+    fn run(&mut self, world: &mut World, template: &str) -> anyhow::Result<Outcome> {
+        let mut steps = Vec::new();
+        for step in template.split("; ") {
+            let words = step
+                .split(' ')
+                .map(|word| self.pick(&word.split('|').collect::<Vec<_>>()));
+            steps.push(words.filter(|word| *word != "-").collect::<Vec<_>>().join(" "));
+        }
+        let mut text = steps.join("; ").replace('&', " ");
+        self.provide(world, &text)?;
+        for (word, value) in self.values(world) {
+            if text.contains(word) {
+                let Some(value) = value else {
+                    return Ok(Outcome::Refused);
+                };
+                text = text.replace(word, &value);
+            }
+        }
+        text.split("; ")
+            .try_fold(Outcome::Refused, |_, step| world.step(step))
+    }
+
+    /// Creates what the words in capitals need.
+    fn provide(&mut self, world: &mut World, text: &str) -> anyhow::Result<()> {
+        let name = self.volume.clone();
+        let Some(volume) = world.view.volume(&name) else {
+            return Ok(());
+        };
+        let is_attached = !volume.volume.attachments.is_empty();
+        let has_snapshot = world.view.snapshots_of(&name).next().is_some();
+        let keeper = if self.chance(70) {
+            "schedule run SCHEDULE"
+        } else {
+            "snapshot create VOLUME@NAME"
+        };
+        let attach = format!("volume attach VOLUME --node {CLIENT} --transport socket");
+        let schedule = "schedule create auto-VOLUME --cron @yearly --volume VOLUME --keep 1|2 -|-|--remote&r";
+        let needs = [
+            ("SCHEDULE", volume.schedules.is_empty(), schedule),
+            ("SNAPSHOT", !has_snapshot, "snapshot create VOLUME@NAME"),
+            (
+                "BACKUP",
+                world.view.backups_of(&name).count() < 2,
+                "backup create VOLUME@NAME",
+            ),
+            ("HELD", !has_snapshot, keeper),
+            ("HELD", !is_attached, &attach),
+            ("ATTACHED", !is_attached, &attach),
+            ("DETACHED", is_attached, "volume detach VOLUME"),
+            ("NEW", world.view.volumes.len() == VOLUMES.len(), MAKE_ROOM),
+            ("PEER", world.view.volumes.len() < 2, FIRST_VOLUME),
+        ];
+        for (_, _, template) in needs
+            .iter()
+            .filter(|(word, is_missing, _)| *is_missing && text.contains(word))
+        {
+            self.run(world, template)?;
+        }
+        Ok(())
+    }
+
+    /// What each word in capitals stands for.
+    fn values(&mut self, world: &World) -> Vec<(&'static str, Option<String>)> {
+        let volume = self.volume.clone();
+        let copies = world.copies(&volume);
+        let (holders, others): (Vec<_>, Vec<_>) = STORAGE
+            .iter()
+            .partition(|node| copies.iter().any(|one| one.node == **node));
+        let (used, unused): (Vec<_>, Vec<_>) =
+            VOLUMES.iter().partition(|name| world.view.volume(name).is_some());
+        let peers: Vec<_> = used.into_iter().filter(|name| *name != volume).collect();
+        let nth = self.nth;
+        let mut any = |names: &[&str]| (!names.is_empty()).then(|| self.pick(names).to_owned());
+        vec![
+            ("NODE", any(&STORAGE)),
+            ("HOLDER", any(&holders)),
+            ("OTHER", any(&others)),
+            ("PEER", any(&peers)),
+            ("NEW", unused.first().map(|name| (*name).to_owned())),
+            ("NAME", Some(format!("n{}", world.tag()))),
+            ("OFFSET", Some(self.rng.below(128).to_string())),
+            ("SNAPSHOT", Some(format!("{volume}@^{nth}"))),
+            ("BACKUP", Some(format!("{volume}@%{nth}"))),
+            ("SCHEDULE", Some(format!("{SCHEDULED}{volume}"))),
+            ("ATTACHED", Some(volume.clone())),
+            ("DETACHED", Some(volume.clone())),
+            ("HELD", Some(volume.clone())),
+            ("VOLUME", Some(volume)),
+        ]
+    }
+}

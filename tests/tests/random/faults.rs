@@ -1,0 +1,151 @@
+//! Faults of processes, clocks and whole pools. They destroy nothing, and most last until the step `heal`.
+
+use std::fs;
+
+use stor_api::objects::VolumeState;
+use stor_tests::clients::run_ok;
+use stor_tests::cluster::{Cluster, POOL};
+use stor_tests::{maps, process, reflink};
+
+use super::site::DISK_BYTES;
+use super::verdicts::Risk;
+use super::world::World;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    /// The daemon, or the volume of an engine.
+    pub victim: String,
+    pub kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Down,
+    Frozen(i32),
+    WrongClock,
+    /// An empty disk is mounted over the pool's.
+    FailedPool,
+    FullPool,
+}
+
+impl World {
+    pub(super) fn is_faulty(&self, victim: &str) -> bool {
+        self.faults.iter().any(|fault| fault.victim == victim)
+    }
+
+    fn record(&mut self, victim: &str, kind: Kind) {
+        self.faults.push(Fault {
+            victim: victim.to_owned(),
+            kind,
+        });
+        self.is_degraded = true;
+        let without_table = self
+            .model
+            .contents
+            .values_mut()
+            .filter(|one| !one.without_table.is_empty());
+        without_table.for_each(|content| content.open_gap(Risk::NoTable));
+    }
+
+    pub(super) fn begin(&mut self, fault: &str, daemon: &str) -> anyhow::Result<bool> {
+        let cluster = &self.site.cluster;
+        let Some(pid) = cluster.pid(daemon).filter(|_| !self.is_faulty(daemon)) else {
+            return Ok(false);
+        };
+        let kind = match fault {
+            "kill" => cluster.kill(&[daemon]).map(|()| Kind::Down),
+            "stop" => cluster.terminate(daemon).map(|()| Kind::Down),
+            "freeze" => process::pause(pid, &cluster.dir()).map(|()| Kind::Frozen(pid)),
+            "fill-pool" => cluster.fill_disk(daemon).map(|()| Kind::FullPool),
+            _ => {
+                let pool = self.site.pool(daemon, POOL);
+                fs::remove_file(pool.with_extension("image"))?;
+                reflink::EXT4
+                    .mount_with_size(&pool, DISK_BYTES)
+                    .map(|()| Kind::FailedPool)
+            }
+        }?;
+        self.record(daemon, kind);
+        if !matches!(kind, Kind::Frozen(_)) {
+            self.note_crash(daemon, kind == Kind::Down);
+        }
+        Ok(true)
+    }
+
+    /// Records which checksums a node may not have stored. With `has_exited`, its dirty maps tell.
+    fn note_crash(&mut self, node: &str, has_exited: bool) {
+        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+            let is_clean = |copy: &super::atlas::Copy| {
+                has_exited && maps::dirty_regions(&copy.table).is_ok_and(|regions| regions == 0)
+            };
+            let is_at_rest = volume.state == VolumeState::Healthy && !self.is_busy;
+            let mut copies = self
+                .copies(&volume.name)
+                .into_iter()
+                .filter(|copy| copy.node == node);
+            if copies.any(|copy| !is_at_rest || !is_clean(&copy)) {
+                self.model
+                    .change(&volume.id, |content, _| content.open_gap(Risk::Unconfirmed));
+            }
+        }
+    }
+
+    pub(super) fn strike_engine(&mut self, fault: &str, name: &str) -> bool {
+        let (dir, volume) = (self.site.cluster.dir(), self.view.volume(name));
+        let is_engine = |pid: &i32| {
+            let line = String::from_utf8_lossy(&process::command_line(*pid)).into_owned();
+            line.contains("\0engine\0") && volume.is_some_and(|one| line.contains(&one.volume.id))
+        };
+        let Some(pid) = process::all_of(&dir).into_iter().find(is_engine) else {
+            return false;
+        };
+        self.is_degraded = true;
+        // The engine may have just exited.
+        if fault == "kill-engine" {
+            return process::kill(pid, &dir).is_ok();
+        }
+        self.record(name, Kind::Frozen(pid));
+        process::pause(pid, &dir).is_ok()
+    }
+
+    /// Restarts a daemon with a wrong wall clock. `heal` restarts it with the right one.
+    pub(super) fn shift_clock(&mut self, daemon: &str, seconds: i64) -> anyhow::Result<bool> {
+        if Cluster::missing_faketime().is_some() || !self.begin("stop", daemon)? {
+            return Ok(false);
+        }
+        self.faults.pop();
+        self.record(daemon, Kind::WrongClock);
+        self.site.cluster.start_with_wall_clock(daemon, seconds)?;
+        Ok(true)
+    }
+
+    /// Ends all faults, or those of one daemon.
+    pub(super) fn heal(&mut self, only: Option<&str>) -> anyhow::Result<bool> {
+        let ends = |fault: &mut Fault| only.is_none_or(|victim| fault.victim == victim);
+        let ended: Vec<_> = self.faults.extract_if(.., ends).collect();
+        for Fault { victim, kind } in &ended {
+            let cluster = &self.site.cluster;
+            match kind {
+                Kind::Down => cluster.start_again(&[victim])?,
+                // A satellite kills an engine that it no longer needs.
+                Kind::Frozen(pid) => _ = process::resume(*pid, &cluster.dir()),
+                Kind::WrongClock => {
+                    cluster.terminate(victim)?;
+                    self.note_crash(victim, true);
+                    self.site.cluster.start_again(&[victim])?;
+                }
+                Kind::FailedPool => {
+                    run_ok(
+                        "umount",
+                        &["--lazy", &self.site.pool(victim, POOL).to_string_lossy()],
+                    )?;
+                }
+                Kind::FullPool => {
+                    cluster.free_disk(victim)?;
+                    self.note_crash(victim, false);
+                }
+            }
+        }
+        Ok(!ended.is_empty())
+    }
+}

@@ -1,0 +1,226 @@
+//! Operates Stor at random, with faults, and checks six invariants against a small model.
+//!
+//! `docs/dev/random-operations.md` describes the steps, the invariants and the variables.
+
+#![allow(
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    clippy::enum_glob_use,
+    reason = "tests"
+)]
+
+mod answers;
+mod atlas;
+mod commands;
+mod draw;
+mod faults;
+mod io;
+mod model;
+mod operations;
+mod settle;
+mod shrink;
+mod site;
+mod soak;
+mod verdicts;
+mod world;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+use std::{env, fs, thread};
+
+use anyhow::{Context as _, anyhow, ensure};
+use stor_tests::cluster::Cluster;
+use stor_tests::{reflink, skip};
+
+use draw::Draw;
+use operations::OPERATIONS;
+use shrink::{Run, replay, shrink};
+use verdicts::{Summary, invariant};
+use world::World;
+
+const STEPS: usize = 30;
+/// From this many seeds on, every operation must have succeeded.
+const SEEDS_FOR_ALL_OPERATIONS: u64 = 200;
+
+fn setting(name: &str, default: u64) -> anyhow::Result<u64> {
+    let name = format!("STOR_RANDOM_{name}");
+    env::var(&name).map_or(Ok(default), |text| {
+        text.parse().with_context(|| format!("{name}={text}"))
+    })
+}
+
+fn fresh_seed() -> anyhow::Result<u64> {
+    setting("SEED", SystemTime::UNIX_EPOCH.elapsed()?.as_secs() * 1000)
+}
+
+fn can_run() -> bool {
+    let missing = reflink::XFS
+        .missing()
+        .or(reflink::EXT4.missing())
+        .or(Cluster::missing_faketime());
+    missing
+        .inspect(|missing| skip::skipped("random operations", missing))
+        .is_none()
+}
+
+/// Runs drawn steps, and lets the cluster settle.
+fn operate(world: &mut World, mut draw: Draw) -> anyhow::Result<()> {
+    let end = world.steps.len() + STEPS;
+    while world.steps.len() < end {
+        draw.advance(world)?;
+    }
+    world.step("settle").map(drop)
+}
+
+fn run_seed(seed: u64) -> anyhow::Result<Run> {
+    let mut draw = Draw::new(seed, true);
+    let mut world = World::start(&draw.cluster())?;
+    let result = operate(&mut world, draw);
+    Ok((world, result))
+}
+
+fn read_steps(path: &Path) -> anyhow::Result<Vec<String>> {
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let steps = text
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+    Ok(steps
+        .filter(|step| !step.is_empty() && !step.starts_with('#'))
+        .collect())
+}
+
+/// Saves the logs and the steps of a run that has failed, and shrinks the steps.
+fn report((world, result): Run) -> anyhow::Result<Summary> {
+    if result.is_ok() && env::var_os("STOR_TESTS_KEEP_LOGS").is_none() {
+        return Ok(world.summary);
+    }
+    let dir = world.site.cluster.keep_logs_with_suffix("");
+    fs::write(dir.join("steps.log"), world.log.join("\n") + "\n")?;
+    fs::write(dir.join("all.steps"), world.steps.join("\n") + "\n")?;
+    let Err(error) = result else {
+        return Ok(world.summary);
+    };
+    let (steps, time) = (
+        world.steps.clone(),
+        Duration::from_mins(setting("SHRINK_MINUTES", 0)?),
+    );
+    drop(world);
+    if let Some(violated) = invariant(&error).filter(|_| !time.is_zero()) {
+        fs::write(
+            dir.join("shrunk.steps"),
+            shrink(steps, violated, time)?.join("\n") + "\n",
+        )?;
+    }
+    Err(error.context(format!("the steps are in {}", dir.display())))
+}
+
+/// Makes each named run on a cluster of its own, several at a time.
+fn run_all<T: Sync>(
+    runs: &[(String, T)],
+    run: impl Fn(&T) -> anyhow::Result<Run> + Sync,
+) -> anyhow::Result<Summary> {
+    let (next, start) = (AtomicUsize::new(0), Instant::now());
+    let work = || {
+        let mut results = Vec::new();
+        while let Some((name, input)) = runs.get(next.fetch_add(1, Ordering::SeqCst)) {
+            // The logs of a cluster are named after its thread.
+            let result = thread::scope(|scope| {
+                let thread = thread::Builder::new().name(format!("random-{name}"));
+                let thread = thread.spawn_scoped(scope, || run(input).and_then(report))?;
+                thread.join().map_err(|_| anyhow!("the test panicked"))?
+            });
+            let verdict = result
+                .as_ref()
+                .map_or_else(|error| format!("{error:#}"), |_| "passed".to_owned());
+            println!("{} s, {name}: {verdict}", start.elapsed().as_secs());
+            results.push((name, result));
+        }
+        results
+    };
+    let jobs = setting("JOBS", 3)?;
+    let (mut summary, mut failed) = (Summary::default(), Vec::new());
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        for (name, result) in workers.into_iter().flat_map(|worker| {
+            worker
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        }) {
+            result.map_or_else(|_| failed.push(name), |passed| summary.add(&passed));
+        }
+    });
+    println!("{summary}");
+    ensure!(
+        failed.is_empty(),
+        "{} of {} runs have failed: {failed:?}",
+        failed.len(),
+        runs.len()
+    );
+    Ok(summary)
+}
+
+fn run_seeds(first: u64, count: u64) -> anyhow::Result<()> {
+    if !can_run() {
+        return Ok(());
+    }
+    let seeds: Vec<_> = (first..first + count)
+        .map(|seed| (seed.to_string(), seed))
+        .collect();
+    let summary = run_all(&seeds, |seed| run_seed(*seed))?;
+    let untested: Vec<_> = OPERATIONS
+        .iter()
+        .filter(|(_, _, template)| !summary.has_succeeded(template))
+        .collect();
+    ensure!(
+        count < SEEDS_FOR_ALL_OPERATIONS || untested.is_empty(),
+        "these never succeeded: {untested:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn fixed_seeds_keep_the_invariants() -> anyhow::Result<()> {
+    run_seeds(1, 3)
+}
+
+#[test]
+fn fresh_seeds_keep_the_invariants() -> anyhow::Result<()> {
+    run_seeds(fresh_seed()?, setting("SEEDS", 20)?)
+}
+
+#[test]
+fn saved_lists_keep_the_invariants() -> anyhow::Result<()> {
+    let saved = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/random/lists"));
+    let path = env::var_os("STOR_RANDOM_STEPS").map_or(saved, PathBuf::from);
+    let files: Vec<_> = match fs::read_dir(&path) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+        Err(_) => vec![path],
+    };
+    let mut lists = Vec::new();
+    for file in files {
+        let name = file.file_stem().unwrap_or_default().to_string_lossy();
+        for repeat in 1..=setting("REPEATS", 1)? {
+            lists.push((format!("{name}-{repeat}"), read_steps(&file)?));
+        }
+    }
+    ensure!(!lists.is_empty(), "there is no list of steps");
+    if can_run() {
+        run_all(&lists, |steps| replay(steps))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn nothing_leaks_in_a_soak() -> anyhow::Result<()> {
+    if !can_run() {
+        return Ok(());
+    }
+    let mut world = World::start("cluster 1 xfs ext4 xfs")?;
+    let result = soak::soak(
+        &mut world,
+        fresh_seed()?,
+        Duration::from_mins(setting("MINUTES", 20)?),
+    );
+    report((world, result)).map(|summary| println!("{summary}"))
+}

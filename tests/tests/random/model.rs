@@ -1,0 +1,230 @@
+//! The reference model: what each volume, snapshot and backup may contain, as one tag for each 4 KiB.
+//!
+//! It knows no rule of Stor. What it knows about a block is copied with the block, so a clone of a snapshot inherits
+//! the damage and the excuses of that snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use stor_tests::block;
+
+use super::verdicts::Risk;
+
+/// Whether a read may fail, because the test has left this object no good copy of the block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Loss {
+    #[default]
+    None,
+    Possible,
+    /// A read of the volume has failed, so the cluster knows.
+    Met,
+    /// The operator has accepted the damaged content.
+    Accepted,
+}
+
+/// Whether the test has damaged a copy of the block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Damage {
+    #[default]
+    None,
+    Scrubbed,
+    Unscrubbed,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Block {
+    /// The writes that a read may return; 0 is zeroes. There are several while an outcome is unknown.
+    pub tags: Vec<u64>,
+    pub loss: Loss,
+    pub damage: Damage,
+    /// The documented risk under which the block may be wrong or unreadable.
+    pub risk: Option<Risk>,
+}
+
+static UNWRITTEN: Block = Block {
+    tags: Vec::new(),
+    loss: Loss::None,
+    damage: Damage::None,
+    risk: None,
+};
+
+impl Block {
+    fn tags(&self) -> &[u64] {
+        if self.tags.is_empty() { &[0] } else { &self.tags }
+    }
+
+    pub(super) fn may_be(&self, index: u64, bytes: &[u8]) -> bool {
+        self.tags().iter().any(|tag| bytes == content_of(index, *tag))
+    }
+
+    /// Whether it must be readable, with the right content.
+    pub(super) fn is_owed(&self) -> bool {
+        self.loss == Loss::None && self.risk.is_none()
+    }
+
+    fn allow(&mut self, other: &Self) {
+        self.tags = Vec::from_iter(BTreeSet::from_iter([self.tags(), other.tags()].concat()));
+        self.loss = self.loss.max(other.loss);
+        if self.loss == Loss::Met {
+            self.loss = Loss::Possible;
+        }
+        self.damage = self.damage.max(other.damage);
+        self.risk = self.risk.or(other.risk);
+    }
+}
+
+pub(super) fn content_of(index: u64, tag: u64) -> Vec<u8> {
+    if tag == 0 {
+        vec![0; block::BLOCK]
+    } else {
+        block::fill(index, tag)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Content {
+    pub blocks: BTreeMap<u64, Block>,
+    /// The risk under which damage that happens now may go unnoticed.
+    pub gap: Option<Risk>,
+    /// The nodes on which the test has harmed the checksum table.
+    pub without_table: BTreeSet<String>,
+    /// The ID of a volume from which this content is taken at an instant that may still lie ahead.
+    pub follows: Option<String>,
+}
+
+impl Content {
+    pub(super) fn block(&self, index: u64) -> &Block {
+        self.blocks.get(&index).unwrap_or(&UNWRITTEN)
+    }
+
+    pub(super) fn write(&mut self, range: Range<u64>, tag: u64, is_certain: bool) {
+        let written = Block {
+            tags: vec![tag],
+            ..Block::default()
+        };
+        for index in range {
+            let block = self.blocks.entry(index).or_default();
+            if is_certain {
+                block.clone_from(&written);
+            } else {
+                block.allow(&written);
+            }
+        }
+    }
+
+    /// Makes this "either itself or `other`".
+    pub(super) fn allow(&mut self, other: &Self) {
+        let indices: BTreeSet<u64> = self.blocks.keys().chain(other.blocks.keys()).copied().collect();
+        for index in indices {
+            self.blocks.entry(index).or_default().allow(other.block(index));
+        }
+        self.gap = self.gap.or(other.gap);
+        self.without_table.extend(other.without_table.iter().cloned());
+    }
+
+    /// The content of an object that is made from this one. While `is_degraded`, the good copy of a damaged block may
+    /// be out of reach, and the new object then never has it.
+    pub(super) fn copy(&self, is_degraded: bool) -> Self {
+        let mut copy = self.clone();
+        for block in copy.blocks.values_mut() {
+            if block.loss == Loss::Met
+                || (block.loss == Loss::None && is_degraded && block.damage != Damage::None)
+            {
+                block.loss = Loss::Possible;
+            }
+        }
+        copy
+    }
+
+    /// The content of a backup that has completed: it has no damage and lacks nothing.
+    pub(super) fn backed_up(&self) -> Self {
+        let mut blocks = self.blocks.clone();
+        for block in blocks.values_mut().filter(|block| block.loss != Loss::Accepted) {
+            (block.loss, block.damage) = (Loss::None, Damage::None);
+        }
+        Self {
+            blocks,
+            ..Self::default()
+        }
+    }
+
+    /// Records that checksums no longer cover the content. Damage that a scrub has found stays known.
+    pub(super) fn open_gap(&mut self, risk: Risk) {
+        self.gap = Some(risk);
+        for block in self.blocks.values_mut() {
+            if block.damage == Damage::Unscrubbed {
+                block.risk = block.risk.or(Some(risk));
+            }
+        }
+    }
+
+    pub(super) fn indices(&self, filter: impl Fn(&Block) -> bool) -> Vec<u64> {
+        let found = self.blocks.iter().filter(|(_, block)| filter(block));
+        found.map(|(index, _)| *index).collect()
+    }
+
+    pub(super) fn is_owed(&self) -> bool {
+        self.blocks.values().all(Block::is_owed)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    /// A volume or a snapshot. A backup has the ID of its snapshot.
+    Id(String),
+    /// All that the volume with this ID has contained since the last listing. A new snapshot has one of these states.
+    Recent(String),
+    /// A volume with this name that has been requested, and was not listed yet.
+    Requested(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Model {
+    pub contents: BTreeMap<Key, Content>,
+    /// The objects whose creation has succeeded and whose deletion nobody has asked for, with a description of each.
+    pub kept: BTreeMap<String, String>,
+    /// The number of replicas that the operator has asked for, by volume ID.
+    pub replicas: BTreeMap<String, usize>,
+}
+
+impl Model {
+    pub(super) fn get(&self, id: &str) -> &Content {
+        &self.contents[&Key::Id(id.to_owned())]
+    }
+
+    pub(super) fn get_mut(&mut self, id: &str) -> &mut Content {
+        self.contents.entry(Key::Id(id.to_owned())).or_default()
+    }
+
+    pub(super) fn knows(&self, id: &str) -> bool {
+        self.contents.contains_key(&Key::Id(id.to_owned()))
+    }
+
+    /// Changes an object, and everything that may still be taken from it. `change` is told which is the object.
+    pub(super) fn change(&mut self, id: &str, mut change: impl FnMut(&mut Content, bool)) {
+        for (key, content) in &mut self.contents {
+            let is_object = matches!(key, Key::Id(own) if own == id);
+            if is_object || content.follows.as_deref() == Some(id) {
+                change(content, is_object);
+            }
+        }
+    }
+
+    pub(super) fn write(&mut self, id: &str, range: &Range<u64>, tag: u64, is_acknowledged: bool) {
+        self.change(id, |content, is_volume| {
+            content.write(range.clone(), tag, is_volume && is_acknowledged);
+        });
+    }
+
+    /// Gives a volume other content, as a rollback does.
+    pub(super) fn replace(&mut self, id: &str, new: &Content, is_certain: bool) {
+        self.change(id, |content, is_volume| {
+            if is_volume && is_certain {
+                content.clone_from(new);
+                content.follows = None;
+            } else {
+                content.allow(new);
+            }
+        });
+    }
+}

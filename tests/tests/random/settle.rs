@@ -1,0 +1,343 @@
+//! The step `settle`, which ends every run: all faults end, everything is read, the cluster becomes healthy, and
+//! everything is deleted.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{bail, ensure};
+use stor_api::objects::{
+    BackupJob, ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState,
+    SnapshotState, Status,
+};
+use stor_tests::cluster::{CLIENT, POOL, STORAGE};
+use stor_tests::wait;
+
+use super::io::EXPORTED;
+use super::model::{Block, Model};
+use super::site::{EXTRA_POOL, is_at_rest};
+use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, UNSETTLED};
+use super::world::{STEADY_VOLUME, World};
+
+/// The advice of `status` that the test follows at once.
+const ACKNOWLEDGEMENTS: [&str; 2] = ["pool clear-errors", "--acknowledge"];
+/// The advice that it follows if a problem lasts. Advice that gives up data, or leaves a choice, is not followed.
+const REPAIRS: [&str; 5] = [
+    "volume scrub",
+    "replica remove",
+    "replica add",
+    "replica resync",
+    "snapshot rollback",
+];
+const REPAIR_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Why something is not so yet.
+type Pending = Option<String>;
+
+impl World {
+    pub(super) fn settle(&mut self) -> anyhow::Result<()> {
+        self.heal(None)?;
+        self.until(UNSETTLED, Self::lift_restrictions)?;
+        self.until(UNSETTLED, Self::unfinished_jobs)?;
+        self.read_everything()?;
+        self.give_up_what_is_not_owed()?;
+        self.until(UNSETTLED, |world| Ok(world.passing_state()))?;
+        for name in self.volume_names() {
+            self.insist(&format!("volume scrub {name} --wait"))?;
+        }
+        self.until(UNSETTLED, Self::health_problem)?;
+        self.check_files()?;
+        self.delete_everything()?;
+        self.until(UNSETTLED, Self::leftover)?;
+        (self.model, self.is_degraded, self.is_busy) = (Model::default(), false, false);
+        self.damaged_packs.clear();
+        Ok(())
+    }
+
+    /// Waits until nothing is pending, and meanwhile does what `status` advises.
+    fn until(
+        &mut self,
+        invariant: &str,
+        mut pending: impl FnMut(&mut Self) -> anyhow::Result<Pending>,
+    ) -> anyhow::Result<()> {
+        let (start, mut repairs) = (Instant::now(), 0);
+        while let Some(reason) = pending(self)? {
+            let checks = self
+                .site
+                .get::<Status>("status")?
+                .map(|status| status.checks)
+                .unwrap_or_default();
+            ensure!(
+                start.elapsed() < wait::LONG,
+                "{invariant}: {reason}; the status has {checks:?}"
+            );
+            let may_repair = start.elapsed() > REPAIR_INTERVAL * (repairs + 1);
+            repairs += u32::from(may_repair);
+            for advice in checks
+                .iter()
+                .flat_map(|check| check.remedy.split("storctl ").skip(1))
+            {
+                let line = advice
+                    .split([',', ';', '`', '.'])
+                    .next()
+                    .unwrap_or_default()
+                    .trim();
+                let is_repair = may_repair && REPAIRS.iter().any(|verb| line.starts_with(verb));
+                let is_plain = !line.contains(char::is_uppercase)
+                    && !line.contains("--accept")
+                    && !line.contains("--force");
+                if is_plain && (is_repair || ACKNOWLEDGEMENTS.iter().any(|words| line.contains(words))) {
+                    self.step(line)?;
+                }
+            }
+            if may_repair && repairs > 1 {
+                self.lower_minimums()?;
+            }
+            thread::sleep((start.elapsed() / 4).min(Duration::from_secs(3)));
+            self.observe()?;
+        }
+        Ok(())
+    }
+
+    fn lower_minimums(&mut self) -> anyhow::Result<()> {
+        for volume in self.view.volumes.clone().into_iter().map(|one| one.volume) {
+            let working = volume
+                .replicas
+                .iter()
+                .filter(|one| one.state == ReplicaState::InSync);
+            if volume.min_in_sync > 1 && working.count() < volume.min_in_sync.into() {
+                *self.summary.excused.entry(Risk::Minimum).or_default() += 1;
+                self.step(&format!("volume set {} --min-in-sync 1", volume.name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a step until it succeeds.
+    fn insist(&mut self, step: &str) -> anyhow::Result<()> {
+        self.until(UNSETTLED, |world| {
+            Ok((world.step(step)? != Outcome::Done).then(|| format!("`{step}` does not succeed")))
+        })
+    }
+
+    /// The volumes that can be used.
+    fn volume_names(&self) -> Vec<String> {
+        let usable = self.view.volumes.iter().filter(|one| !one.retired);
+        usable.map(|one| one.volume.name.clone()).collect()
+    }
+
+    /// Takes back what keeps replicas off nodes, and ends the schedules.
+    fn lift_restrictions(&mut self) -> anyhow::Result<Pending> {
+        let nodes = self.site.get::<Vec<NodeDetails>>("node list")?;
+        let (Some(nodes), Some(schedules)) = (nodes, self.site.get::<Vec<Schedule>>("schedule list")?) else {
+            return Ok(Some("the controllers do not answer".to_owned()));
+        };
+        let mut steps: Vec<_> = schedules
+            .iter()
+            .map(|one| format!("schedule delete {}", one.name))
+            .collect();
+        for node in nodes {
+            steps.extend(node.leaving.map(|_| format!("node undrain {}", node.name)));
+            steps.extend(node.cordoned.then(|| format!("node uncordon {}", node.name)));
+        }
+        let mut pending = None;
+        for step in steps {
+            pending = pending.or((self.step(&step)? != Outcome::Done).then_some(step));
+        }
+        Ok(pending)
+    }
+
+    fn unfinished_jobs(&mut self) -> anyhow::Result<Pending> {
+        let (Some(jobs), true) = (self.site.get::<Vec<BackupJob>>("backup jobs")?, self.observe()?) else {
+            return Ok(Some("the controllers do not answer".to_owned()));
+        };
+        let job = jobs
+            .iter()
+            .find(|job| !job.state.is_finished())
+            .map(|job| format!("{job:?}"));
+        let mut snapshots = self.view.snapshots.iter();
+        let snapshot =
+            snapshots.find(|one| matches!(one.state, SnapshotState::Creating | SnapshotState::Deleting));
+        Ok(job.or(snapshot.map(|one| format!("{one:?}"))))
+    }
+
+    fn read_everything(&mut self) -> anyhow::Result<()> {
+        for name in self.volume_names() {
+            self.until(LOST, |world| {
+                // An unfinished import is deleted.
+                let Some(volume) = world.view.volume(&name).filter(|one| !one.retired) else {
+                    return Ok(None);
+                };
+                if volume.volume.attachments.is_empty() {
+                    world.step(&format!(
+                        "volume attach {name} --node {CLIENT} --transport socket"
+                    ))?;
+                }
+                Ok((world.read(&name, false)? != Outcome::Done).then(|| format!("{name} cannot be read")))
+            })?;
+        }
+        for snapshot in self.view.snapshots.clone() {
+            let name = format!("{}@{}", snapshot.volume, snapshot.name);
+            self.until(LOST, |world| {
+                let is_read = world.view.snapshot(&name).is_none()
+                    || world.step(&format!("volume export {name} {{dir}}/{EXPORTED} --force"))?
+                        == Outcome::Done;
+                let is_owed = world.model.get(&snapshot.id).is_owed();
+                Ok((!is_read && is_owed).then(|| format!("{name} cannot be exported")))
+            })?;
+        }
+        self.view
+            .backups
+            .clone()
+            .iter()
+            .try_for_each(|backup| self.check_backup(backup))
+    }
+
+    /// Overwrites or deletes what the test has destroyed, as the manual says.
+    fn give_up_what_is_not_owed(&mut self) -> anyhow::Result<()> {
+        for details in self.view.volumes.clone().iter().filter(|one| !one.retired) {
+            let indices = self
+                .model
+                .get(&details.volume.id)
+                .indices(|block| !block.is_owed());
+            if let (Some(first), Some(last)) = (indices.first(), indices.last()) {
+                self.insist(&format!(
+                    "write {} {first} {}",
+                    details.volume.name,
+                    last + 1 - first
+                ))?;
+            }
+        }
+        for one in self.view.snapshots.clone() {
+            if one.state == SnapshotState::Failed || !self.model.get(&one.id).is_owed() {
+                self.insist(&format!(
+                    "snapshot delete {}@{} --ignore-not-found",
+                    one.volume, one.name
+                ))?;
+            }
+        }
+        for one in self.view.backups.clone() {
+            if self.damaged_packs.contains_key(&one.volume_id) {
+                self.insist(&format!(
+                    "backup delete {}@{} --ignore-not-found",
+                    one.volume, one.name
+                ))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn passing_state(&self) -> Pending {
+        let volume = self.view.volumes.iter().find(|one| {
+            let is_scrubbing = one
+                .volume
+                .scrub
+                .as_ref()
+                .is_some_and(|scrub| scrub.state == ScrubState::Running);
+            !one.retired
+                && (!is_at_rest(one) || is_scrubbing || one.checksums.state == ChecksumState::Converting)
+        });
+        let snapshot = self.view.snapshots.iter().find(|one| {
+            one.state != SnapshotState::Ready
+                || one
+                    .copies
+                    .iter()
+                    .any(|copy| copy.state != SnapshotCopyState::Present)
+        });
+        volume
+            .map(|one| format!("{one:?}"))
+            .or(snapshot.map(|one| format!("{one:?}")))
+    }
+
+    fn health_problem(&mut self) -> anyhow::Result<Pending> {
+        let is_healthy = self
+            .site
+            .get::<Status>("status")?
+            .is_some_and(|status| status.health == Health::Ok);
+        Ok(self
+            .passing_state()
+            .or((!is_healthy).then(|| "the cluster is not healthy".to_owned())))
+    }
+
+    /// Checks the promise of `HEALTH_OK` after a scrub: each replica that was asked for exists, and is good.
+    fn check_files(&self) -> anyhow::Result<()> {
+        for name in self.volume_names() {
+            for (object, id) in self.family(&name) {
+                let (copies, content) = (self.copies(&object), self.model.get(&id));
+                let wanted = self.model.replicas.get(&id).copied().unwrap_or(copies.len());
+                ensure!(
+                    copies.len() == wanted,
+                    "{FALSE_HEALTH}: {object} needs {wanted} replicas, and has {copies:?}"
+                );
+                let owed = content.indices(Block::is_owed);
+                for copy in copies {
+                    if let Some(index) = copy.bad_blocks(content, &owed).first() {
+                        bail!("{FALSE_HEALTH}: block {index} of {object} is bad in {copy:?}");
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_everything(&mut self) -> anyhow::Result<()> {
+        for details in self.view.volumes.clone() {
+            let name = &details.volume.name;
+            if !details.volume.attachments.is_empty() {
+                self.insist(&format!("volume detach {name}"))?;
+            }
+            if details.protected {
+                self.insist(&format!("volume set {name} --no-protect"))?;
+            }
+            self.insist(&format!("volume delete {name} --snapshots --ignore-not-found"))?;
+        }
+        for one in self.view.backups.clone() {
+            self.insist(&format!(
+                "backup delete {}@{} --ignore-not-found",
+                one.volume, one.name
+            ))?;
+        }
+        Ok(())
+    }
+
+    fn leftover(&mut self) -> anyhow::Result<Pending> {
+        let steady = self
+            .site
+            .storctl(&format!("volume describe {STEADY_VOLUME}"))?
+            .json;
+        let pools = STORAGE
+            .iter()
+            .flat_map(|node| [POOL, EXTRA_POOL].map(|pool| self.site.pool(node, pool)));
+        let mut files = Vec::new();
+        pools
+            .chain([self.site.remote()])
+            .for_each(|dir| list_files(&dir, &mut files));
+        let may_stay = ["stor-pool.json", "stor-repository.json", "index.json"]
+            .into_iter()
+            .chain(steady["id"].as_str());
+        let may_stay: Vec<_> = may_stay.collect();
+        files.retain(|path| !may_stay.iter().any(|name| path.iter().any(|part| part == *name)));
+        let is_empty = files.is_empty() && self.view.volumes.is_empty() && self.view.backups.is_empty();
+        Ok((!is_empty).then(|| {
+            format!(
+                "everything was deleted, but there are {files:?} and {:?}",
+                self.view
+            )
+        }))
+    }
+}
+
+fn list_files(dir: &Path, files: &mut Vec<PathBuf>) {
+    for path in fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+    {
+        if path.is_dir() {
+            list_files(&path, files);
+        } else {
+            files.push(path);
+        }
+    }
+}

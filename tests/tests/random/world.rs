@@ -1,0 +1,343 @@
+//! A site together with its model: runs one step, and keeps the model in line with what the cluster lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use stor_api::objects::{Backup, ChecksumState, Health, Snapshot, SnapshotState, Status, VolumeDetails};
+use stor_tests::wait;
+
+use super::faults::Fault;
+use super::model::{Content, Key, Loss, Model};
+use super::site::{Site, View};
+use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, Summary};
+
+/// The volume of the soak's writer. Steps and the model leave it alone.
+pub(super) const STEADY_VOLUME: &str = "steady";
+/// The start of the names of all schedules, and thus of their snapshots and backups.
+pub(super) const SCHEDULED: &str = "auto-";
+/// How long a command or a request is given. One that takes longer has an unknown outcome, which is no violation.
+const PATIENCE: Duration = Duration::from_secs(12);
+const PATIENCE_UNDER_FAULTS: Duration = Duration::from_secs(4);
+
+pub(super) struct World {
+    pub site: Site,
+    pub view: View,
+    pub model: Model,
+    pub summary: Summary,
+    /// The faults that last until a step ends them.
+    pub faults: Vec<Fault>,
+    /// The IDs of the volumes with a damaged pack, each with whether a job has met the damage.
+    pub damaged_packs: BTreeMap<String, bool>,
+    /// A process, a pool or a whole file has failed since the cluster last settled.
+    pub is_degraded: bool,
+    /// A command may still be in progress.
+    pub is_busy: bool,
+    /// The steps so far. Their number is the tag of the current one.
+    pub steps: Vec<String>,
+    /// The depth of steps that other steps run. Those are not recorded.
+    depth: usize,
+    start: Instant,
+    pub log: Vec<String>,
+}
+
+/// The key of a backup in [`Model::kept`].
+pub(super) fn key_of(backup: &Backup) -> String {
+    format!("backup of {}", backup.snapshot_id)
+}
+
+impl World {
+    pub(super) fn start(step: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            site: Site::start(step)?,
+            view: View::default(),
+            model: Model::default(),
+            summary: Summary::default(),
+            faults: Vec::new(),
+            damaged_packs: BTreeMap::new(),
+            is_degraded: false,
+            is_busy: false,
+            steps: vec![step.to_owned()],
+            depth: 0,
+            start: Instant::now(),
+            log: Vec::new(),
+        })
+    }
+
+    pub(super) fn tag(&self) -> u64 {
+        self.steps.len() as u64
+    }
+
+    pub(super) fn note(&mut self, text: &str) {
+        let (time, indent) = (self.start.elapsed().as_secs_f32(), "  ".repeat(self.depth));
+        self.log.push(format!("{time:6.1} {indent}{text}"));
+    }
+
+    pub(super) fn step(&mut self, step: &str) -> anyhow::Result<Outcome> {
+        self.note(step);
+        if self.depth == 0 {
+            self.steps.push(step.to_owned());
+            self.site.patience = if self.faults.is_empty() {
+                PATIENCE
+            } else {
+                PATIENCE_UNDER_FAULTS
+            };
+        }
+        self.depth += 1;
+        let outcome = self.dispatch(step).with_context(|| format!("in `{step}`"));
+        self.depth -= 1;
+        if self.depth == 0 && outcome.is_ok() {
+            self.check_health()?;
+        }
+        outcome
+    }
+
+    fn dispatch(&mut self, step: &str) -> anyhow::Result<Outcome> {
+        let Some(line) = self.resolve(step) else {
+            return Ok(Outcome::Refused);
+        };
+        let words: Vec<&str> = line.split(' ').collect();
+        let is_applied = match words[..] {
+            ["write", volume, first, count] => {
+                return self.write(volume, first.parse()?, count.parse()?, false);
+            }
+            ["discard", volume, first, count] => {
+                return self.write(volume, first.parse()?, count.parse()?, true);
+            }
+            ["flush", volume] => return Ok(self.flush(volume)),
+            ["read", volume] => return self.read(volume, !self.is_degraded && !self.is_busy),
+            ["damage", object, node, first, count] => {
+                self.damage(object, node, first.parse()?, count.parse()?)?
+            }
+            ["lose", volume, first] => self.lose(volume, first.parse()?)?,
+            [
+                harm @ ("truncate" | "remove" | "damage-table" | "remove-table"),
+                object,
+                node,
+            ] => self.harm_file(harm, object, node)?,
+            ["damage-pack", backup] => self.damage_pack(backup),
+            [
+                fault @ ("kill" | "stop" | "freeze" | "fail-pool" | "fill-pool"),
+                daemon,
+            ] => self.begin(fault, daemon)?,
+            [fault @ ("kill-engine" | "freeze-engine"), volume] => self.strike_engine(fault, volume),
+            ["shift-clock", daemon, seconds] => self.shift_clock(daemon, seconds.parse()?)?,
+            ["heal"] => self.heal(None)?,
+            ["heal", daemon] => self.heal(Some(daemon))?,
+            ["sleep", seconds] => {
+                thread::sleep(Duration::from_secs(seconds.parse()?));
+                true
+            }
+            ["settle"] => self.settle().map(|()| true)?,
+            ["interrupt", millis, ..] => {
+                return self.command(&words[2..], Some(Duration::from_millis(millis.parse()?)));
+            }
+            _ => return self.command(&words, None),
+        };
+        if !is_applied {
+            self.note("not applicable");
+        }
+        Ok(if is_applied {
+            Outcome::Done
+        } else {
+            Outcome::Refused
+        })
+    }
+
+    /// Replaces `VOLUME@^N` by the name of a snapshot, and `VOLUME@%N` by that of a backup: the Nth, counted from the
+    /// newest, in a circle. Returns `None` if there is none.
+    fn resolve(&self, step: &str) -> Option<String> {
+        let resolve = |word: &str| {
+            let (volume, number, names): (_, _, Vec<_>) = match (word.split_once("@^"), word.split_once("@%"))
+            {
+                (Some((volume, n)), _) => (
+                    volume,
+                    n,
+                    self.view.snapshots_of(volume).map(|one| &one.name).collect(),
+                ),
+                (_, Some((volume, n))) => (
+                    volume,
+                    n,
+                    self.view.backups_of(volume).map(|one| &one.name).collect(),
+                ),
+                _ => return Some(word.replace("{dir}", &self.site.cluster.scratch().to_string_lossy())),
+            };
+            let index = number.parse::<usize>().ok()?.checked_rem(names.len())?;
+            Some(format!("{volume}@{}", names[index]))
+        };
+        Some(
+            step.split(' ')
+                .map(resolve)
+                .collect::<Option<Vec<_>>>()?
+                .join(" "),
+        )
+    }
+
+    /// Lists the cluster's objects. Returns false if it does not answer.
+    pub(super) fn observe(&mut self) -> anyhow::Result<bool> {
+        // In this order, the volume of each listed snapshot is listed too, and the snapshot of each backup was.
+        let has_backups = self.site.remote().join("backups").exists();
+        let backups: Option<Vec<Backup>> = if has_backups {
+            self.site.get("backup list")?
+        } else {
+            Some(Vec::new())
+        };
+        let Some(mut snapshots) = self.site.get::<Vec<Snapshot>>("snapshot list")? else {
+            return Ok(false);
+        };
+        let Some(mut volumes) = self.site.get::<Vec<VolumeDetails>>("volume list")? else {
+            return Ok(false);
+        };
+        volumes.retain(|one| one.volume.name != STEADY_VOLUME);
+        snapshots.retain(|one| volumes.iter().any(|volume| volume.volume.name == one.volume));
+        snapshots.sort_by(|one, other| one.created.cmp(&other.created));
+        let has_listed_backups = backups.is_some();
+        let mut backups = backups.unwrap_or_else(|| self.view.backups.clone());
+        backups.sort_by(|one, other| one.created.cmp(&other.created));
+        let view = View {
+            volumes,
+            snapshots,
+            backups,
+        };
+        let before = std::mem::replace(&mut self.view, view);
+        self.adopt_new_objects(has_listed_backups);
+        self.excuse_removals(&before);
+        self.check_nothing_vanished(&before)?;
+        Ok(true)
+    }
+
+    fn adopt_new_objects(&mut self, has_listed_backups: bool) {
+        let (model, view) = (&mut self.model, &self.view);
+        for details in &view.volumes {
+            let (id, name) = (&details.volume.id, &details.volume.name);
+            if !model.knows(id) {
+                let requested = model.contents.remove(&Key::Requested(name.clone()));
+                *model.get_mut(id) = requested.unwrap_or_default().copy(self.is_degraded);
+                model.get_mut(id).follows = None;
+            }
+            if details.checksums.state != ChecksumState::On {
+                model.change(id, |content, _| content.open_gap(Risk::NoChecksums));
+            }
+        }
+        let volume_id = |name: &str| view.volume(name).map(|one| &one.volume.id);
+        let snapshots = view.snapshots.iter().map(|one| {
+            let is_taken = one.state != SnapshotState::Creating;
+            (&one.id, volume_id(&one.volume), is_taken)
+        });
+        let backups = view
+            .backups
+            .iter()
+            .map(|one| (&one.snapshot_id, Some(&one.volume_id), true));
+        for (id, volume, is_taken) in snapshots.chain(backups) {
+            let Some(volume) = volume else { continue };
+            if !model.knows(id) {
+                let recent = model.contents.get(&Key::Recent(volume.clone()));
+                *model.get_mut(id) = recent.unwrap_or_else(|| model.get(volume)).clone();
+                model.get_mut(id).follows = Some(volume.clone());
+            }
+            if is_taken && model.get_mut(id).follows.take().is_some() {
+                *model.get_mut(id) = model.get(id).copy(self.is_degraded);
+            }
+        }
+        // A backup that was not listed may have a snapshot that nobody has seen.
+        for id in view
+            .volumes
+            .iter()
+            .map(|one| &one.volume.id)
+            .filter(|_| has_listed_backups)
+        {
+            let recent = Content {
+                follows: Some(id.clone()),
+                ..model.get(id).clone()
+            };
+            model.contents.insert(Key::Recent(id.clone()), recent);
+        }
+    }
+
+    /// Checks that only a command or a schedule deletes something, and that a schedule leaves a lost block's last copy.
+    fn check_nothing_vanished(&self, before: &View) -> anyhow::Result<()> {
+        let volumes = self.view.volumes.iter().map(|one| one.volume.id.clone());
+        let snapshots = self
+            .view
+            .snapshots
+            .iter()
+            .filter(|one| one.state != SnapshotState::Failed);
+        let snapshots = snapshots.map(|one| one.id.clone());
+        let listed: BTreeSet<_> = volumes
+            .chain(snapshots)
+            .chain(self.view.backups.iter().map(key_of))
+            .collect();
+        for (key, object) in &self.model.kept {
+            ensure!(
+                listed.contains(key),
+                "{LOST}: {object} is gone, although nobody deleted it"
+            );
+        }
+        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+            for index in self
+                .model
+                .get(&volume.id)
+                .indices(|block| block.loss == Loss::Met)
+            {
+                let held = self.holders(before, &volume.name, index);
+                let is_pruned = held.iter().any(|name| name.starts_with(SCHEDULED));
+                ensure!(
+                    !is_pruned || !self.holders(&self.view, &volume.name, index).is_empty(),
+                    "{LOST}: a schedule pruned {held:?}, which had the last copy of block {index} of {}",
+                    volume.name
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// The names of the snapshots and backups of a volume that have the volume's content of a block.
+    pub(super) fn holders(&self, view: &View, volume: &str, index: u64) -> Vec<String> {
+        let Some(id) = view.volume(volume).map(|one| &one.volume.id) else {
+            return Vec::new();
+        };
+        let has_block = |holder: &str| {
+            let block = self.model.get(holder).block(index);
+            block.is_owed() && block.tags == self.model.get(id).block(index).tags
+        };
+        let snapshots = view.snapshots_of(volume).map(|one| (&one.id, &one.name));
+        let backups = view
+            .backups_of(volume)
+            .filter(|one| !self.damaged_packs.contains_key(&one.volume_id));
+        let all = snapshots.chain(backups.map(|one| (&one.snapshot_id, &one.name)));
+        all.filter(|(id, _)| has_block(id))
+            .map(|(_, name)| name.clone())
+            .collect()
+    }
+
+    /// Checks that the cluster is not `HEALTH_OK` while there is damage that it has met.
+    fn check_health(&mut self) -> anyhow::Result<()> {
+        let description = format!("the health is not OK, as invariant {FALSE_HEALTH} demands");
+        let has_loss = |content: &Content| content.blocks.values().any(|block| block.loss == Loss::Met);
+        if !self.damaged_packs.values().any(|is_met| *is_met) && !self.model.contents.values().any(has_loss) {
+            return Ok(());
+        }
+        wait::that(wait::LONG / 5, &description, || {
+            let status = self.site.get::<Status>("status")?;
+            if status.is_none_or(|status| status.health != Health::Ok) || !self.observe()? {
+                return Ok(Ok(()));
+            }
+            for volume in self.view.volumes.iter().map(|one| &one.volume) {
+                let newest = self.view.backups_of(&volume.name).next();
+                if has_loss(self.model.get(&volume.id)) {
+                    return Ok(Err(format!("{} has lost a block", volume.name)));
+                } else if let Some(backup) =
+                    newest.filter(|one| self.damaged_packs.get(&one.volume_id) == Some(&true))
+                    && self.export_backup(backup)?.outcome != Outcome::Done
+                {
+                    return Ok(Err(format!(
+                        "the newest backup of {} cannot be restored",
+                        volume.name
+                    )));
+                }
+            }
+            Ok(Ok(()))
+        })
+    }
+}
