@@ -185,7 +185,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
 #[test]
 fn every_changing_command_is_drawn_or_left_out_with_a_reason() {
     let reference = include_str!("../../../docs/reference/cli.md");
-    let headings = reference.lines().filter_map(|line| line.strip_prefix('#'));
+    let headings = reference.lines().filter_map(|line| line.strip_prefix("##"));
     let all: Vec<_> = headings
         .filter_map(|line| Some(line.split_once(" storctl ")?.1))
         .collect();
