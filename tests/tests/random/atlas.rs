@@ -277,12 +277,7 @@ impl World {
         let Some(id) = self.view.backup(backup).map(|one| one.volume_id.clone()) else {
             return false;
         };
-        let needs_backups = self
-            .model
-            .get(&id)
-            .blocks
-            .values()
-            .any(|block| block.loss == Loss::Met);
+        let needs_backups = self.model.get(&id).has_met_loss();
         let packs = fs::read_dir(self.site.remote().join("volumes").join(&id).join("packs"));
         let packs = packs.into_iter().flatten().flatten();
         let largest = packs

@@ -4,7 +4,7 @@ use std::fs;
 
 use stor_api::objects::VolumeState;
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::{Cluster, POOL};
+use stor_tests::cluster::POOL;
 use stor_tests::{maps, process, reflink};
 
 use super::site::DISK_BYTES;
@@ -110,7 +110,7 @@ impl World {
 
     /// Restarts a daemon with a wrong wall clock. `heal` restarts it with the right one.
     pub(super) fn shift_clock(&mut self, daemon: &str, seconds: i64) -> anyhow::Result<bool> {
-        if Cluster::missing_faketime().is_some() || !self.begin("stop", daemon)? {
+        if !self.begin("stop", daemon)? {
             return Ok(false);
         }
         self.faults.pop();

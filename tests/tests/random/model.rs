@@ -163,6 +163,10 @@ impl Content {
         found.map(|(index, _)| *index).collect()
     }
 
+    pub(super) fn has_met_loss(&self) -> bool {
+        self.blocks.values().any(|block| block.loss == Loss::Met)
+    }
+
     pub(super) fn is_owed(&self) -> bool {
         self.blocks.values().all(Block::is_owed)
     }

@@ -314,8 +314,9 @@ impl World {
     /// Checks that the cluster is not `HEALTH_OK` while there is damage that it has met.
     fn check_health(&mut self) -> anyhow::Result<()> {
         let description = format!("the health is not OK, as invariant {FALSE_HEALTH} demands");
-        let has_loss = |content: &Content| content.blocks.values().any(|block| block.loss == Loss::Met);
-        if !self.damaged_packs.values().any(|is_met| *is_met) && !self.model.contents.values().any(has_loss) {
+        if !self.damaged_packs.values().any(|is_met| *is_met)
+            && !self.model.contents.values().any(Content::has_met_loss)
+        {
             return Ok(());
         }
         wait::that(wait::LONG / 5, &description, || {
@@ -325,7 +326,7 @@ impl World {
             }
             for volume in self.view.volumes.iter().map(|one| &one.volume) {
                 let newest = self.view.backups_of(&volume.name).next();
-                if has_loss(self.model.get(&volume.id)) {
+                if self.model.get(&volume.id).has_met_loss() {
                     return Ok(Err(format!("{} has lost a block", volume.name)));
                 } else if let Some(backup) =
                     newest.filter(|one| self.damaged_packs.get(&one.volume_id) == Some(&true))
