@@ -265,6 +265,7 @@ mod list {
         ScrubUnreported "C4" "a scrub repairs before the catalogue has recorded the finding";
         ScrubUnthrottled "C5" "a scrub ignores its rate limit";
         ZeroKeepsEntries "K1" "a discard leaves the old checksums";
+        CachedTableUnchecked "K1" "a scrub does not read a table page that is cached";
         DirtyClearedBeforeTable "K2" "a dirty bit is cleared before the region's checksums are durable";
         DirtyStaysConfirmed "K3" "regions that were dirty at a crash stay confirmed";
         CleanConfirms "K3" "a clean region counts as confirmed";

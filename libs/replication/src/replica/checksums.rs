@@ -148,7 +148,7 @@ impl<P: Payload> Replica<P> {
             ..
         } = &mut self.checksums;
         if let Some(table) = table.as_mut().or(retired.as_mut()) {
-            totals.damaged_table_pages += u64::from(!table.loaded(index, bytes, &mut self.maps));
+            totals.damaged_table_pages += u64::from(!table.loaded(now, index, bytes, &mut self.maps));
         }
         self.resume_waiting(now, out);
     }

@@ -269,7 +269,7 @@ impl<P: Payload> Replica<P> {
                 op,
                 digests,
                 checksums,
-            } => self.completed(now, op, Outcome::Digests(digests, checksums), out),
+            } => self.digested(now, op, digests, checksums, out),
             Event::TableRead { index, bytes } => self.table_read(now, index, &bytes, out),
             Event::TableStored { result } => self.table_stored(result, out),
             Event::Checksums(wanted) => self.checksums.wanted = wanted,

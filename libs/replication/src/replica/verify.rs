@@ -75,6 +75,27 @@ impl<P: Payload> Replica<P> {
         self.checksums.rereads.remove(&op);
     }
 
+    /// Finishes a request for digests, once the stored table pages for the digested data are checked too.
+    pub(super) fn digested(
+        &mut self,
+        now: Time,
+        op: u64,
+        digests: Option<Digests>,
+        checksums: Vec<u32>,
+        out: &mut Vec<Command<P>>,
+    ) {
+        if let (Some(table), Some(request), Some(digests)) =
+            (&mut self.checksums.table, self.disk.get(&op), &digests)
+            && request.header.kind == Kind::Digest
+            && !mutation!(CachedTableUnchecked)
+        {
+            let range = request.header.range();
+            let len = range.len.min(digests.units.len() as u64 * digest::unit(range));
+            table.reread(ByteRange::new(range.offset, len), &self.maps, out);
+        }
+        self.completed(now, op, Outcome::Digests(digests, checksums), out);
+    }
+
     pub(super) fn resume_waiting(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         for (op, _, outcome) in std::mem::take(&mut self.checksums.waiting) {
             self.completed(now, op, outcome, out);

@@ -74,6 +74,18 @@ fn stale_entries_cause_no_false_alarm() {
 }
 
 #[test]
+fn scrub_replaces_a_damaged_page_by_the_cached_one() {
+    let mut stack = written(&[A]);
+    let offset = PageId::Table(0).offset(false);
+    let stored = stack.node(A).disk.read_meta(offset, PAGE);
+    stack.node(A).disk.put_page(offset, vec![7; PAGE]);
+    stack.scrub(None, false);
+    assert_eq!(stack.node(A).disk.read_meta(offset, PAGE), stored);
+    let status = stack.status(A);
+    assert_eq!((status.damaged_table_pages, status.unconfirmed_bytes), (1, 0));
+}
+
+#[test]
 fn replicas_share_one_cache_limit() {
     let (mut stack, budget) = (written(&[A, B]), CacheBudget::new(2 * PAGE));
     for id in [A, B] {

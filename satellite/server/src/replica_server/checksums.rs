@@ -62,7 +62,7 @@ impl Served {
         if new.damaged_table_pages > old.damaged_table_pages && self.failures.admit(now.0, "table").is_some()
         {
             let total = new.damaged_table_pages;
-            tracing::warn!(%volume, %replica, total, "a page of the checksum table is damaged; its range is confirmed again");
+            tracing::warn!(%volume, %replica, total, "a page of the checksum table is damaged; it is replaced");
         }
         if new.mode != old.mode {
             tracing::info!(%volume, %replica, mode = ?new.mode, "checksum mode changed");

@@ -68,24 +68,51 @@ impl Table {
         self.loading.is_empty() && self.storing.is_empty()
     }
 
-    /// Starts to read the missing pages for `range`. Returns whether none is missing.
+    /// Starts to read the missing pages for `range`. Returns whether all are ready for use.
     pub(super) fn load<P>(&mut self, range: ByteRange, maps: &Maps, out: &mut Vec<Command<P>>) -> bool {
         let mut complete = true;
         for index in range.units(PAGE_SPAN) {
-            if !self.cache.touch(index) && maps.table_maps().is_some_and(|maps| maps.occupied.get(index)) {
+            if self.loading.contains(&index) {
                 complete = false;
-                if self.loading.len() < MAX_LOADS && self.loading.insert(index) {
-                    out.push(Command::ReadTable { index });
+            } else if !self.cache.touch(index) && is_stored(index, maps) {
+                complete = false;
+                if self.loading.len() < MAX_LOADS {
+                    self.read(index, out);
                 }
             }
         }
         complete
     }
 
-    /// Adds a page that was read. Returns false if it is damaged.
-    pub(super) fn loaded(&mut self, index: u64, bytes: &[u8], maps: &mut Maps) -> bool {
+    /// Starts to read the cached pages that start in `range` again. A snapshot and a restart get the stored ones, so a
+    /// scrub must see those.
+    //= docs/dev/replication.md#K1
+    pub(super) fn reread<P>(&mut self, range: ByteRange, maps: &Maps, out: &mut Vec<Command<P>>) {
+        for index in range.offset.div_ceil(PAGE_SPAN)..range.end().div_ceil(PAGE_SPAN) {
+            let is_clean = !self.modified.contains(&index) && !self.storing.contains(&index);
+            if is_clean && self.cache.get(index).is_some() && is_stored(index, maps) {
+                self.read(index, out);
+            }
+        }
+    }
+
+    fn read<P>(&mut self, index: u64, out: &mut Vec<Command<P>>) {
+        if self.loading.insert(index) {
+            out.push(Command::ReadTable { index });
+        }
+    }
+
+    /// Adds a page that was read, or has it replaced by the cached one. Returns false if it is damaged.
+    pub(super) fn loaded(&mut self, now: Time, index: u64, bytes: &[u8], maps: &mut Maps) -> bool {
         self.loading.remove(&index);
         let entries = decode_table_page(index, bytes);
+        if let Some(cached) = self.cache.get(index) {
+            if entries != Some(**cached) {
+                self.modified.insert(index);
+                self.write_back_at = Some(now);
+            }
+            return entries.is_some();
+        }
         *self.cache.get_mut(index) = entries.unwrap_or(BLANK);
         if entries.is_none() && !mutation!(DamagedTableTrusted) {
             self.unconfirm(span_of(index), maps);
@@ -216,6 +243,10 @@ impl Table {
     pub(super) fn is_congested(&self) -> bool {
         !self.storing.is_empty() && self.cache.is_exhausted() && self.is_mostly_modified()
     }
+}
+
+fn is_stored(index: u64, maps: &Maps) -> bool {
+    maps.table_maps().is_some_and(|maps| maps.occupied.get(index))
 }
 
 /// Yields the index of each page for `range`, and the positions of the range's entries in it.
