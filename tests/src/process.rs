@@ -19,6 +19,16 @@ pub fn command_line(pid: i32) -> Vec<u8> {
     fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
 }
 
+/// The processes of `dir` that have all of `words` as arguments.
+pub fn with_arguments(dir: &Path, words: &[&str]) -> Vec<i32> {
+    let has_words = |pid: &i32| {
+        let line = command_line(*pid);
+        let has = |word: &&str| line.split(|byte| *byte == 0).any(|one| one == word.as_bytes());
+        words.iter().all(has)
+    };
+    all_of(dir).into_iter().filter(has_words).collect()
+}
+
 /// Whether process `pid` is alive and has `dir` on its command line.
 pub fn belongs_to(pid: i32, dir: &Path) -> bool {
     let (line, needle) = (command_line(pid), dir.as_os_str().as_bytes());

@@ -284,12 +284,7 @@ impl<'a> Volume<'a> {
     pub fn engines(&self, node: &str) -> anyhow::Result<Vec<i32>> {
         let id = self.get()?.id;
         let dir = self.cluster.dir().join(node);
-        let is_engine = |pid: &i32| {
-            let line = process::command_line(*pid);
-            let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-            words.contains(&b"engine".as_slice()) && words.contains(&id.as_bytes())
-        };
-        Ok(process::all_of(&dir).into_iter().filter(is_engine).collect())
+        Ok(process::with_arguments(&dir, &["engine", &id]))
     }
 
     // ---- replica contents -----------------------------------------------------------------------

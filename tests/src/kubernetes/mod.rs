@@ -349,12 +349,7 @@ impl<'a> Kubernetes<'a> {
     /// Returns the process ids of the engines on a node.
     pub fn engines(&self, node: usize) -> Vec<i32> {
         let state = self.dir.join(format!("w{}", node + 1));
-        let is_engine = |pid: &i32| {
-            process::command_line(*pid)
-                .split(|byte| *byte == 0)
-                .any(|word| word == b"engine")
-        };
-        process::all_of(&state).into_iter().filter(is_engine).collect()
+        process::with_arguments(&state, &["engine"])
     }
 
     /// Kills the engines on a node. The satellite starts new ones.

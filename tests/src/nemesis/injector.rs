@@ -248,13 +248,7 @@ impl<'a> FaultInjector<'a> {
             let daemons = self.daemons(victim);
             return daemons.iter().filter_map(|name| self.cluster.pid(name)).collect();
         }
-        let is_engine = |pid: &i32| {
-            let line = process::command_line(*pid);
-            let args: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-            args.contains(&b"engine".as_slice()) && args.contains(&self.id.as_bytes())
-        };
-        let all = process::all_of(&self.cluster.dir().join(self.node));
-        all.into_iter().filter(is_engine).collect()
+        process::with_arguments(&self.cluster.dir().join(self.node), &["engine", &self.id])
     }
 
     /// Returns the leader, or the first controller if no leader is known.

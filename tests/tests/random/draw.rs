@@ -29,6 +29,8 @@ pub(super) struct Draw {
     volume: String,
     /// Which of its snapshots and backups they are about, counted from the newest.
     nth: usize,
+    /// The node whose copy the last fault has struck. Losing one of the others is what hurts.
+    struck: String,
 }
 
 impl Draw {
@@ -42,6 +44,7 @@ impl Draw {
             reactions: Vec::new(),
             volume: VOLUMES[0].to_owned(),
             nth: 0,
+            struck: String::new(),
         };
         let faults = [SOAK_FAULTS, if may_restart { RESTARTS } else { &[] }].concat();
         let features = [DELETING, FEATURES, FEATURES].map(|groups| draw.pick(groups));
@@ -157,6 +160,9 @@ impl Draw {
                     return Ok(Outcome::Refused);
                 };
                 text = text.replace(word, &value);
+                if word == "HOLDER" && self.last.is_some_and(|last| !FEATURES.contains(&last.0)) {
+                    self.struck = value;
+                }
             }
         }
         text.split("; ")
@@ -212,11 +218,17 @@ impl Draw {
         let (used, unused): (Vec<_>, Vec<_>) =
             VOLUMES.iter().partition(|name| world.view.volume(name).is_some());
         let peers: Vec<_> = used.into_iter().filter(|name| *name != volume).collect();
+        let spared: Vec<_> = holders
+            .iter()
+            .copied()
+            .filter(|node| *node != self.struck)
+            .collect();
         let nth = self.nth;
         let mut any = |names: &[&str]| (!names.is_empty()).then(|| self.pick(names).to_owned());
         vec![
             ("NODE", any(&STORAGE)),
             ("HOLDER", any(&holders)),
+            ("SPARED", any(&spared)),
             ("OTHER", any(&others)),
             ("PEER", any(&peers)),
             ("NEW", unused.first().map(|name| (*name).to_owned())),

@@ -92,11 +92,8 @@ impl World {
 
     pub(super) fn strike_engine(&mut self, fault: &str, name: &str) -> bool {
         let (dir, volume) = (self.site.cluster.dir(), self.view.volume(name));
-        let is_engine = |pid: &i32| {
-            let line = String::from_utf8_lossy(&process::command_line(*pid)).into_owned();
-            line.contains("\0engine\0") && volume.is_some_and(|one| line.contains(&one.volume.id))
-        };
-        let Some(pid) = process::all_of(&dir).into_iter().find(is_engine) else {
+        let engines = volume.map(|one| process::with_arguments(&dir, &["engine", &one.volume.id]));
+        let Some(&pid) = engines.iter().flatten().next() else {
             return false;
         };
         self.is_degraded = true;

@@ -139,6 +139,10 @@ fn run_all<T: Sync>(
         results
     };
     let jobs = setting("JOBS", 3)?;
+    ensure!(
+        jobs > 0 && !runs.is_empty(),
+        "there is nothing to run: the numbers of jobs, seeds and lists must be at least 1"
+    );
     let (mut summary, mut failed) = (Summary::default(), Vec::new());
     thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
@@ -204,7 +208,6 @@ fn saved_lists_keep_the_invariants() -> anyhow::Result<()> {
             lists.push((format!("{name}-{repeat}"), read_steps(&file)?));
         }
     }
-    ensure!(!lists.is_empty(), "there is no list of steps");
     if can_run() {
         run_all(&lists, |steps| replay(steps))?;
     }
