@@ -28,6 +28,7 @@ mod engine_rollout;
 mod enrollment;
 mod fixture;
 mod forced_delete;
+mod guards;
 mod logins;
 mod multi_attach;
 mod node_expiry;
