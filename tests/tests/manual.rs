@@ -95,6 +95,9 @@ fn event_kinds_match_the_source() -> anyhow::Result<()> {
         );
     }
     // Nearly every event is recorded with its kind directly after its severity.
+    let code = code
+        .replace(".info(", "Severity::Info,")
+        .replace(".warn(", "Severity::Warning,");
     let kinds = code.split("Severity::").skip(1).filter_map(|rest| {
         let after = rest.trim_start_matches(char::is_alphabetic).strip_prefix(',')?;
         after.trim_start().strip_prefix('"')?.split('"').next()

@@ -6,8 +6,8 @@
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 
+use crate::db::{Json, Loading, from_columns, query, words};
 use crate::outcome::{Kind, Object};
-use crate::query::{Loading, from_columns, integer};
 use crate::sql;
 
 /// A page ends with the annotation that reaches this size.
@@ -31,19 +31,11 @@ pub enum AnnotationKind {
     Cluster,
 }
 
-impl AnnotationKind {
-    /// The name of the kind, as stored and displayed.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Volume => "volume",
-            Self::Snapshot => "snapshot",
-            Self::Class => "class",
-            Self::Node => "node",
-            Self::Pool => "pool",
-            Self::Cluster => "cluster",
-        }
-    }
+words!(AnnotationKind {
+    Volume = "volume", Snapshot = "snapshot", Class = "class", Node = "node", Pool = "pool", Cluster = "cluster"
+});
 
+impl AnnotationKind {
     /// Whether annotations of this kind can belong to a tenant.
     pub fn has_owner(self) -> bool {
         matches!(self, Self::Volume | Self::Snapshot)
@@ -89,15 +81,7 @@ pub struct Annotation {
     pub value: String,
 }
 
-from_columns!(Annotation {
-    name,
-    tenant,
-    keep,
-    created,
-    revision,
-    bytes,
-    value
-});
+from_columns! { Annotation: name, tenant, keep, created, revision, bytes, value }
 
 /// Loads an annotation, if it is visible to `tenant`.
 pub fn annotation<'a>(
@@ -106,13 +90,7 @@ pub fn annotation<'a>(
     name: &'a str,
     tenant: Option<&'a str>,
 ) -> Loading<'a, Option<Annotation>> {
-    Box::pin(
-        sqlx::query_as(sql::ANNOTATION)
-            .bind(kind.word())
-            .bind(name)
-            .bind(tenant)
-            .fetch_optional(conn),
-    )
+    query(sql::ANNOTATION, (kind.word(), name, tenant)).optional(conn)
 }
 
 /// Loads up to `limit` annotations that are visible to `tenant` and whose names sort after `after`. Also
@@ -124,24 +102,18 @@ pub fn page<'a>(
     (after, limit): (&'a str, u64),
 ) -> Loading<'a, (Vec<Annotation>, bool)> {
     Box::pin(async move {
+        let page = (kind.word(), after, limit.saturating_add(1));
         let sizes = match (kind, tenant) {
             (_, None) | (AnnotationKind::Class | AnnotationKind::Pool, _) => {
-                sqlx::query_as(sql::ANNOTATION_SIZES)
+                query(sql::ANNOTATION_SIZES, page)
             }
             (AnnotationKind::Volume | AnnotationKind::Snapshot | AnnotationKind::Cluster, Some(tenant)) => {
-                sqlx::query_as(sql::TENANT_ANNOTATION_SIZES).bind(tenant)
+                query(sql::TENANT_ANNOTATION_SIZES, (tenant, page))
             }
-            (AnnotationKind::Node, Some(tenant)) => {
-                sqlx::query_as(sql::TENANT_NODE_ANNOTATION_SIZES).bind(tenant)
-            }
+            (AnnotationKind::Node, Some(tenant)) => query(sql::TENANT_NODE_ANNOTATION_SIZES, (tenant, page)),
         };
         // Read the sizes first, so that no value is loaded for a later page.
-        let sizes: Vec<(String, u64)> = sizes
-            .bind(kind.word())
-            .bind(after)
-            .bind(integer(limit.saturating_add(1)))
-            .fetch_all(&mut *conn)
-            .await?;
+        let sizes: Vec<(String, u64)> = sizes.all(conn).await?;
         let (mut names, mut total) = (Vec::new(), 0);
         for (name, bytes) in &sizes {
             if total >= MAX_PAGE_BYTES || names.len() as u64 == limit {
@@ -151,10 +123,8 @@ pub fn page<'a>(
             total += bytes;
         }
         let has_more = names.len() < sizes.len();
-        let rows = sqlx::query_as(sql::ANNOTATIONS)
-            .bind(kind.word())
-            .bind(serde_json::Value::from(names).to_string())
-            .fetch_all(conn)
+        let rows = query(sql::ANNOTATIONS, (kind.word(), Json(names)))
+            .all(conn)
             .await?;
         Ok((rows, has_more))
     })

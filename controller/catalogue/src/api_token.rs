@@ -5,7 +5,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
-use crate::query::{Loading, integer, json};
+use crate::db::{Loading, json, query, words};
 
 /// The permissions of an API token. From `Viewer` on, each role includes the permissions of the roles before
 /// it.
@@ -22,26 +22,7 @@ pub enum Role {
     Admin,
 }
 
-impl Role {
-    const NAMES: [(Self, &'static str); 4] = [
-        (Self::Tenant, "tenant"),
-        (Self::Viewer, "viewer"),
-        (Self::Operator, "operator"),
-        (Self::Admin, "admin"),
-    ];
-
-    /// The name of the role, as stored and displayed.
-    pub fn word(self) -> &'static str {
-        let found = Self::NAMES.iter().find(|(role, _)| *role == self);
-        found.map_or("", |(_, word)| word)
-    }
-
-    /// Parses the result of [`Role::word`].
-    pub fn from_word(word: &str) -> Option<Self> {
-        let found = Self::NAMES.iter().find(|(_, known)| *known == word);
-        found.map(|(role, _)| *role)
-    }
-}
+words!(Role { Tenant = "tenant", Viewer = "viewer", Operator = "operator", Admin = "admin" });
 
 /// An API token to be created.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -116,31 +97,15 @@ impl ApiToken {
 
 /// Loads a token by its public ID.
 pub fn token_by_id<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<ApiToken>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::API_TOKEN_BY_ID)
-            .bind(id)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::API_TOKEN_BY_ID, id).optional(conn)
 }
 
 /// Loads a token by its name.
 pub fn token<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<ApiToken>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::API_TOKEN)
-            .bind(name)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::API_TOKEN, name).optional(conn)
 }
 
 /// Loads up to `limit` tokens whose names sort after `after`, ordered by name.
 pub fn tokens<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<ApiToken>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::API_TOKENS)
-            .bind(after)
-            .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
+    query(sql::API_TOKENS, (after, limit)).all(conn)
 }

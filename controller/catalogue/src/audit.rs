@@ -10,9 +10,9 @@ use crate::command::{
     ProtectVolume, RemoveReplica, ReplacePool, SetReplicaCount, StartExport, StartImport, StartScrub,
     UndoRollBack,
 };
+use crate::db::{Loading, from_columns, query};
 use crate::log_filter::LogFilter;
 use crate::outcome::{Outcome, Reply};
-use crate::query::{Loading, from_columns, integer};
 use crate::sql;
 
 /// Number of changes that the audit log keeps at least. The controllers' own logs contain all of them.
@@ -52,15 +52,7 @@ pub struct AuditEntry {
     pub outcome: String,
 }
 
-from_columns!(AuditEntry {
-    seq,
-    time,
-    who,
-    origin,
-    request,
-    change,
-    outcome
-});
+from_columns! { AuditEntry: seq, time, who, origin, request, change, outcome }
 
 /// A human-readable summary of an action.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -223,12 +215,12 @@ impl Summary {
     /// is identified by its ID.
     pub fn change<'a>(&'a self, conn: &'a mut SqliteConnection) -> Loading<'a, String> {
         Box::pin(async move {
-            let (query, id, suffix) = match &self.subject {
+            let (statement, id, suffix) = match &self.subject {
                 Subject::Name(name) => return Ok(self.with(name)),
                 Subject::Volume(id, suffix) => (sql::VOLUME_NAME, id.to_string(), suffix),
                 Subject::Snapshot(id, suffix) => (sql::SNAPSHOT_LABEL, id.to_string(), suffix),
             };
-            let name: Option<String> = sqlx::query_scalar(query).bind(&id).fetch_optional(conn).await?;
+            let name: Option<String> = query(statement, &id).optional_value(conn).await?;
             Ok(self.with(&format!("{}{suffix}", name.unwrap_or(id))))
         })
     }
@@ -258,20 +250,17 @@ pub fn audit<'a>(
     after: u64,
     limit: u64,
 ) -> Loading<'a, Vec<AuditEntry>> {
-    let (query, bound) = match (newest_first, after) {
-        (true, 0) => (sql::AUDIT_BEFORE, i64::MAX),
-        (true, _) => (sql::AUDIT_BEFORE, integer(after)),
-        (false, _) => (sql::AUDIT_AFTER, integer(after)),
+    let statement = if newest_first {
+        sql::AUDIT_BEFORE
+    } else {
+        sql::AUDIT_AFTER
     };
-    Box::pin(
-        sqlx::query_as(query)
-            .bind(bound)
-            .bind(integer(limit))
-            .bind(filter.text)
-            .bind(filter.since)
-            .bind(filter.until)
-            .fetch_all(conn),
-    )
+    let bound = if newest_first && after == 0 {
+        u64::MAX
+    } else {
+        after
+    };
+    query(statement, (bound, limit, filter.text, filter.since, filter.until)).all(conn)
 }
 
 #[cfg(test)]

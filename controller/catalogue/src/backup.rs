@@ -16,7 +16,7 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use crate::command::{JobResult, StoredRemoteSpec};
-use crate::query::{Loading, Result, integer, json, malformed, uuid};
+use crate::db::{Loading, Result, json, malformed, query, uuid};
 use crate::sql;
 
 /// A remote.
@@ -134,30 +134,22 @@ impl FromRow<'_, SqliteRow> for Damage {
 
 /// Loads the damaged backups of one remote or of all, ordered by remote.
 pub fn damaged<'a>(conn: &'a mut SqliteConnection, remote: Option<&'a str>) -> Loading<'a, Vec<Damage>> {
-    Box::pin(
-        sqlx::query_as(sql::damage::DAMAGED_BACKUPS)
-            .bind(remote)
-            .fetch_all(conn),
-    )
+    query(sql::damage::DAMAGED_BACKUPS, remote).all(conn)
 }
 
 /// Loads all remotes, ordered by name.
 pub fn remotes(conn: &mut SqliteConnection) -> Loading<'_, Vec<Remote>> {
-    Box::pin(sqlx::query_as(sql::REMOTES).bind(None::<&str>).fetch_all(conn))
+    query(sql::REMOTES, None::<&str>).all(conn)
 }
 
 /// Loads a remote by name.
 pub fn remote<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Remote>> {
-    Box::pin(sqlx::query_as(sql::REMOTES).bind(name).fetch_optional(conn))
+    query(sql::REMOTES, name).optional(conn)
 }
 
 /// Loads a job by ID.
 pub fn job(conn: &mut SqliteConnection, id: Uuid) -> Loading<'_, Option<Job>> {
-    Box::pin(
-        sqlx::query_as(sql::BACKUP_JOB)
-            .bind(id.to_string())
-            .fetch_optional(conn),
-    )
+    query(sql::BACKUP_JOB, id).optional(conn)
 }
 
 /// Loads up to `limit` jobs whose IDs sort after `after`, optionally only those of a tenant or a volume name.
@@ -167,11 +159,7 @@ pub fn jobs<'a>(
     after: &'a str,
     limit: u64,
 ) -> Loading<'a, Vec<Job>> {
-    let query = sqlx::query_as(sql::BACKUP_JOBS)
-        .bind(after)
-        .bind(tenant)
-        .bind(volume);
-    Box::pin(query.bind(integer(limit)).fetch_all(conn))
+    query(sql::BACKUP_JOBS, (after, tenant, volume, limit)).all(conn)
 }
 
 /// Loads the unfinished job of a kind for a backup, or else the newest one.
@@ -181,35 +169,26 @@ pub fn latest_job<'a>(
     kind: BackupJobKind,
     backup: &'a BackupName,
 ) -> Loading<'a, Option<Job>> {
-    let query = sqlx::query_as(sql::LATEST_BACKUP_JOB)
-        .bind(remote)
-        .bind(kind.word());
-    Box::pin(
-        query
-            .bind(&backup.volume)
-            .bind(&backup.name)
-            .bind(&backup.tenant)
-            .fetch_optional(conn),
+    query(
+        sql::LATEST_BACKUP_JOB,
+        (remote, kind.word(), &backup.volume, &backup.name, &backup.tenant),
     )
+    .optional(conn)
 }
 
 /// Loads the job that restores or restored a volume.
 pub fn restore_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<Job>> {
-    Box::pin(
-        sqlx::query_as(sql::RESTORE_JOB)
-            .bind(volume.to_string())
-            .fetch_optional(conn),
-    )
+    query(sql::RESTORE_JOB, volume).optional(conn)
 }
 
 /// Loads the IDs of the volumes that are being restored.
 pub fn restore_targets(conn: &mut SqliteConnection) -> Loading<'_, Vec<String>> {
-    Box::pin(sqlx::query_scalar(sql::RESTORE_TARGETS).fetch_all(conn))
+    query(sql::RESTORE_TARGETS, ()).values(conn)
 }
 
 /// Loads the unfinished restores, and the other unfinished jobs that have a node.
 pub fn running_jobs(conn: &mut SqliteConnection) -> Loading<'_, Vec<Job>> {
-    Box::pin(sqlx::query_as(sql::RUNNING_BACKUP_JOBS).fetch_all(conn))
+    query(sql::RUNNING_BACKUP_JOBS, ()).all(conn)
 }
 
 /// Loads the jobs that a node must run now, with the oldest `max_restores` of its restores.
@@ -219,24 +198,17 @@ pub fn jobs_on<'a>(
     max_restores: u64,
 ) -> Loading<'a, Vec<Job>> {
     Box::pin(async move {
-        let mut jobs: Vec<Job> = sqlx::query_as(sql::BACKUP_JOBS_ON)
-            .bind(node)
-            .fetch_all(&mut *conn)
-            .await?;
-        let restores = sqlx::query_as(sql::RESTORE_JOBS_ON)
-            .bind(node)
-            .bind(integer(max_restores));
-        jobs.extend::<Vec<Job>>(restores.fetch_all(conn).await?);
+        let mut jobs: Vec<Job> = query(sql::BACKUP_JOBS_ON, node).all(conn).await?;
+        jobs.extend::<Vec<Job>>(
+            query(sql::RESTORE_JOBS_ON, (node, max_restores))
+                .all(conn)
+                .await?,
+        );
         Ok(jobs)
     })
 }
 
 /// Loads up to `limit` queued jobs that wait for no other job and whose IDs sort after `after`.
 pub fn ready_jobs<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Job>> {
-    Box::pin(
-        sqlx::query_as(sql::READY_BACKUP_JOBS)
-            .bind(after)
-            .bind(integer(limit))
-            .fetch_all(conn),
-    )
+    query(sql::READY_BACKUP_JOBS, (after, limit)).all(conn)
 }

@@ -15,7 +15,7 @@ use sqlx::SqliteConnection;
 use stor_pki::{KeyId, RevokedKeys, TrustBundle};
 
 use super::sql;
-use crate::query::{Loading, from_columns};
+use crate::db::{Loading, from_columns, query};
 
 /// Maximum number of node keys per tenant, and for the nodes without a tenant. Both revoked and active keys
 /// count, so that every active key can be revoked later. Each revoked key adds 32 bytes to the list that is
@@ -49,49 +49,35 @@ pub struct StoredCa {
     pub since: u64,
 }
 
-from_columns!(StoredCa {
-    certificate,
-    bridge,
-    since
-});
+from_columns! { StoredCa: certificate, bridge, since }
 
 /// Loads the trusted CAs, the issuing CA first. If the list is empty, the CA in the controllers' files
 /// applies.
 pub fn trusted_cas(conn: &mut SqliteConnection) -> Loading<'_, Vec<StoredCa>> {
-    Box::pin(async move { sqlx::query_as(sql::TRUSTED_CAS).fetch_all(conn).await })
+    query(sql::TRUSTED_CAS, ()).all(conn)
 }
 
 /// Loads the certificate (PEM) of the prepared CA. Every controller keeps its key.
 pub fn next(conn: &mut SqliteConnection) -> Loading<'_, Option<String>> {
-    Box::pin(async move { sqlx::query_scalar(sql::NEXT_CA).fetch_optional(conn).await })
+    query(sql::NEXT_CA, ()).optional_value(conn)
 }
 
 /// Whether the CA with this certificate (PEM) has been replaced by a rotation.
 pub fn is_previous<'a>(conn: &'a mut SqliteConnection, certificate: &'a str) -> Loading<'a, bool> {
-    Box::pin(async move {
-        sqlx::query_scalar(sql::IS_PREVIOUS_CA)
-            .bind(certificate)
-            .fetch_one(conn)
-            .await
-    })
+    query(sql::IS_PREVIOUS_CA, certificate).value(conn)
 }
 
 /// Loads the revoked keys.
 pub fn revoked(conn: &mut SqliteConnection) -> Loading<'_, RevokedKeys> {
     Box::pin(async move {
-        let keys: Vec<String> = sqlx::query_scalar(sql::REVOKED).fetch_all(conn).await?;
+        let keys: Vec<String> = query(sql::REVOKED, ()).values(conn).await?;
         Ok(keys.into_iter().map(KeyId).collect())
     })
 }
 
 /// Whether a key is revoked.
 pub fn is_revoked<'a>(conn: &'a mut SqliteConnection, key: &'a str) -> Loading<'a, bool> {
-    Box::pin(async move {
-        sqlx::query_scalar(sql::IS_REVOKED)
-            .bind(key)
-            .fetch_one(conn)
-            .await
-    })
+    query(sql::IS_REVOKED, key).value(conn)
 }
 
 /// Loads the trust bundle for all controllers and nodes. `issuing` is the CA in this controller's file, which
@@ -115,7 +101,7 @@ pub fn trust_bundle<'a>(conn: &'a mut SqliteConnection, issuing: &'a str) -> Loa
 /// Loads the names of the nodes that have a certificate, including those that have not connected yet.
 pub fn joined(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<String>> {
     Box::pin(async move {
-        let names: Vec<String> = sqlx::query_scalar(sql::JOINED_NODES).fetch_all(conn).await?;
+        let names: Vec<String> = query(sql::JOINED_NODES, ()).values(conn).await?;
         Ok(names.into_iter().collect())
     })
 }
@@ -128,15 +114,11 @@ pub fn tokens_pinning_other_ca<'a>(
     at: &'a str,
 ) -> Loading<'a, (Vec<String>, Vec<String>)> {
     Box::pin(async move {
-        let api = sqlx::query_scalar(sql::API_TOKENS_PINNING_OTHER_CA)
-            .bind(issuing)
-            .bind(at)
-            .fetch_all(&mut *conn)
+        let api = query(sql::API_TOKENS_PINNING_OTHER_CA, (issuing, at))
+            .values(conn)
             .await?;
-        let tenants = sqlx::query_scalar(sql::TENANT_TOKENS_PINNING_OTHER_CA)
-            .bind(issuing)
-            .bind(at)
-            .fetch_all(conn)
+        let tenants = query(sql::TENANT_TOKENS_PINNING_OTHER_CA, (issuing, at))
+            .values(conn)
             .await?;
         Ok((api, tenants))
     })

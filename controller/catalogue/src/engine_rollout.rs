@@ -9,7 +9,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::VolumeId;
 
 use crate::command::RolloutSettings;
-use crate::query::{Loading, Result, json, malformed, uuid};
+use crate::db::{Loading, Result, json, malformed, query, uuid};
 use crate::sql;
 
 /// An engine upgrade or rollback. It is stored as JSON.
@@ -124,17 +124,17 @@ impl FromRow<'_, SqliteRow> for EngineChange {
 /// Loads the current or last rollout.
 pub fn rollout(conn: &mut SqliteConnection) -> Loading<'_, Option<Rollout>> {
     Box::pin(async move {
-        let row = sqlx::query(sql::ENGINE_ROLLOUT).fetch_optional(conn).await?;
+        let row = query(sql::ENGINE_ROLLOUT, ()).optional_row(conn).await?;
         row.map(|row| json(&row, "rollout")).transpose()
     })
 }
 
 /// Loads the engines of that rollout, in order.
 pub fn changes(conn: &mut SqliteConnection) -> Loading<'_, Vec<EngineChange>> {
-    Box::pin(sqlx::query_as(sql::ENGINE_CHANGES).fetch_all(conn))
+    query(sql::ENGINE_CHANGES, ()).all(conn)
 }
 
 /// Loads the volume ID and the serial of each change in progress on a node.
 pub fn changing_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<(String, u64)>> {
-    Box::pin(sqlx::query_as(sql::ENGINE_CHANGES_ON).bind(node).fetch_all(conn))
+    query(sql::ENGINE_CHANGES_ON, node).all(conn)
 }

@@ -7,7 +7,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, SqliteConnection};
 use stor_replication::ids::VolumeId;
 
-use crate::query::{Loading, from_columns, uuid};
+use crate::db::{Json, Loading, from_columns, query, uuid};
 use crate::sql::schedules as sql;
 
 /// The last good backup of a volume.
@@ -21,21 +21,16 @@ pub struct LastBackup {
     pub created: String,
 }
 
-from_columns!(LastBackup {
-    remote,
-    name,
-    created
-});
+from_columns! { LastBackup: remote, name, created }
 
 /// Loads the last good backups of the given volumes, or of all.
 pub fn of_volumes<'a>(
     conn: &'a mut SqliteConnection,
     volumes: Option<&[VolumeId]>,
 ) -> Loading<'a, BTreeMap<VolumeId, LastBackup>> {
-    let ids: Option<serde_json::Value> = volumes.map(|ids| ids.iter().map(ToString::to_string).collect());
+    let backups = query(sql::LAST_BACKUPS, volumes.map(Json));
     Box::pin(async move {
-        let query = sqlx::query(sql::LAST_BACKUPS).bind(ids.map(|ids| ids.to_string()));
         let entry = |row: &SqliteRow| Ok((VolumeId(uuid(row, "volume")?), LastBackup::from_row(row)?));
-        query.fetch_all(conn).await?.iter().map(entry).collect()
+        backups.rows(conn).await?.iter().map(entry).collect()
     })
 }

@@ -20,6 +20,7 @@ pub mod backup;
 pub mod ca;
 pub mod checksums;
 pub mod command;
+mod db;
 pub mod engine_rollout;
 pub mod feature_version;
 pub mod last_backup;
@@ -29,7 +30,6 @@ pub mod login;
 pub mod mirror;
 mod mutations;
 pub mod outcome;
-mod query;
 pub mod row;
 pub mod schedule;
 pub mod scrub;
@@ -55,8 +55,8 @@ use stor_raft::Application;
 
 pub use apply::{apply, check, is_newer_view};
 pub use command::{Action, Command};
+pub use db::Loading;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
-pub use query::Loading;
 
 /// The schema migrations.
 pub static MIGRATOR: LazyLock<Migrator> =

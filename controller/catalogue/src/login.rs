@@ -6,7 +6,7 @@ use sqlx::{FromRow, Row as _, SqliteConnection};
 use stor_api::objects::OidcSettings;
 
 use crate::api_token::Role;
-use crate::query::{Loading, Result, json, malformed};
+use crate::db::{Loading, Result, json, malformed, query};
 use crate::sql::logins as sql;
 
 /// A session. It is stored as JSON.
@@ -42,18 +42,18 @@ impl FromRow<'_, SqliteRow> for Session {
 
 /// Loads a session, even if it has expired.
 pub fn session<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<Session>> {
-    Box::pin(sqlx::query_as(sql::SESSION).bind(id).fetch_optional(conn))
+    query(sql::SESSION, id).optional(conn)
 }
 
 /// Loads the sessions that have not expired at `now`, ordered by ID.
 pub fn sessions<'a>(conn: &'a mut SqliteConnection, now: &'a str) -> Loading<'a, Vec<Session>> {
-    Box::pin(sqlx::query_as(sql::SESSIONS).bind(now).fetch_all(conn))
+    query(sql::SESSIONS, now).all(conn)
 }
 
 /// Loads the provider's settings and their revision.
 pub fn provider(conn: &mut SqliteConnection) -> Loading<'_, Option<(OidcSettings, u64)>> {
     Box::pin(async move {
-        let Some(row) = sqlx::query(sql::OIDC).fetch_optional(conn).await? else {
+        let Some(row) = query(sql::OIDC, ()).optional_row(conn).await? else {
             return Ok(None);
         };
         // The usual error would quote the secret.

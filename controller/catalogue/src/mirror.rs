@@ -9,8 +9,8 @@ use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::command::RemoteFindings;
+use crate::db::{Loading, Result, json, query};
 use crate::load;
-use crate::query::{Loading, Result, json};
 use crate::row::Volume;
 use crate::sql::mirrors as sql;
 
@@ -137,17 +137,13 @@ impl FromRow<'_, SqliteRow> for Mirror {
 
 /// Loads the mirror of a volume, even if it is deleted.
 pub fn of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<Mirror>> {
-    Box::pin(
-        sqlx::query_as(sql::MIRROR)
-            .bind(volume.to_string())
-            .fetch_optional(conn),
-    )
+    query(sql::MIRROR, volume).optional(conn)
 }
 
 /// Loads the mirrors that are not deleted, with their volumes, ordered by name.
 pub fn with_volumes(conn: &mut SqliteConnection) -> Loading<'_, Vec<(Mirror, Volume)>> {
     Box::pin(async move {
-        let mirrors: Vec<Mirror> = sqlx::query_as(sql::MIRRORS).fetch_all(&mut *conn).await?;
+        let mirrors: Vec<Mirror> = query(sql::MIRRORS, ()).all(conn).await?;
         let ids: Vec<_> = mirrors.iter().map(|one| one.volume.to_string()).collect();
         Ok(mirrors
             .into_iter()

@@ -13,7 +13,8 @@ use super::command::{
 };
 use super::scrub::{self, Scrub};
 use crate::checksums::{ChecksumPhase, Damage, PoolErrors, SnapshotCheck};
-use crate::query::from_columns;
+use crate::db::{from_columns, words};
+use crate::outcome::{Kind, Object};
 
 /// A node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,14 +83,7 @@ pub struct JoinToken {
     pub tenant: Option<String>,
 }
 
-from_columns!(JoinToken {
-    secret,
-    role,
-    name,
-    expires,
-    used_by,
-    tenant
-});
+from_columns! { JoinToken: secret, role, name, expires, used_by, tenant }
 
 /// A pool as it appears in its node's desired state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -297,6 +291,10 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    pub(crate) fn object(&self) -> Object {
+        Object::new(Kind::Volume, &self.name)
+    }
+
     /// The I/O rate limits that the volume's engine enforces.
     pub fn effective_limits(&self) -> RateLimits {
         self.limits.lowest(self.ceiling)
@@ -501,22 +499,6 @@ pub struct Event {
     pub object: String,
     /// A human-readable description in one sentence.
     pub message: String,
-}
-
-macro_rules! words {
-    ($name:ident { $($variant:ident = $word:literal),* $(,)? }) => {
-        impl $name {
-            /// The name under which the value is stored.
-            pub fn word(self) -> &'static str {
-                match self { $(Self::$variant => $word),* }
-            }
-
-            /// Parses the stored name.
-            pub fn from_word(word: &str) -> Option<Self> {
-                match word { $($word => Some(Self::$variant),)* _ => None }
-            }
-        }
-    };
 }
 
 words!(NodeKind { Storage = "storage", Diskless = "diskless" });

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use crate::checksums::Loss;
 use crate::command::{ScheduleRun, StoredScheduleSpec, Target};
+use crate::db::{Json, Loading, Result, from_columns, json, malformed, query, uuid};
 use crate::feature_version::VERDICTS;
-use crate::query::{Loading, Result, from_columns, integer, json, malformed, uuid};
 use crate::snapshot::{SnapshotFilter, snapshots};
 use crate::{load, sql};
 
@@ -77,12 +77,7 @@ pub struct VolumeFailure {
     pub total: u64,
 }
 
-from_columns!(VolumeFailure {
-    volume_name,
-    planned,
-    reason,
-    total
-});
+from_columns! { VolumeFailure: volume_name, planned, reason, total }
 
 /// A snapshot or a backup that a schedule owns and that is not being deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -160,12 +155,12 @@ impl FromRow<'_, SqliteRow> for OwnedSnapshot {
 
 /// Loads all schedules, ordered by name.
 pub fn schedules(conn: &mut SqliteConnection) -> Loading<'_, Vec<Schedule>> {
-    Box::pin(sqlx::query_as(sql::SCHEDULES).bind(None::<&str>).fetch_all(conn))
+    query(sql::SCHEDULES, None::<&str>).all(conn)
 }
 
 /// Loads a schedule by name.
 pub fn named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Schedule>> {
-    Box::pin(sqlx::query_as(sql::SCHEDULES).bind(name).fetch_optional(conn))
+    query(sql::SCHEDULES, name).optional(conn)
 }
 
 /// Loads up to `limit` names of a schedule's volumes that sort after `after`: those of its target, and those that
@@ -186,20 +181,14 @@ pub fn target_volumes<'a>(
             }
             Target::Volume(name) => (Some(name), None, None),
             Target::Class(class) => (None, Some(class), None),
-            Target::Selector(properties) => {
-                (None, None, Some(serde_json::Value::from_iter(properties.clone())))
-            }
+            Target::Selector(properties) => (None, None, Some(Json(properties))),
         };
-        sqlx::query_scalar(sql::SCHEDULE_VOLUMES)
-            .bind(after)
-            .bind(class)
-            .bind(selector.map(|selector| selector.to_string()))
-            .bind(integer(limit))
-            .bind(volume)
-            .bind(SCHEDULE_PROPERTY)
-            .bind(schedule)
-            .fetch_all(conn)
-            .await
+        query(
+            sql::SCHEDULE_VOLUMES,
+            (after, class, selector, limit, volume, SCHEDULE_PROPERTY, schedule),
+        )
+        .values(conn)
+        .await
     })
 }
 
@@ -223,44 +212,46 @@ pub fn is_running<'a>(conn: &'a mut SqliteConnection, schedule: &'a Schedule) ->
         if schedule.cursor.is_some() {
             return Ok(true);
         }
-        let query = sqlx::query_scalar(sql::schedules::HAS_UNFINISHED_WORK);
-        query.bind(schedule.id.to_string()).fetch_one(conn).await
+        query(sql::schedules::HAS_UNFINISHED_WORK, schedule.id)
+            .value(conn)
+            .await
     })
 }
 
 /// Loads up to `limit` failed volumes of a schedule, ordered by name.
 pub fn failures(conn: &mut SqliteConnection, schedule: Uuid, limit: u64) -> Loading<'_, Vec<VolumeFailure>> {
-    let query = sqlx::query_as(sql::SCHEDULE_FAILURES).bind(schedule.to_string());
-    Box::pin(query.bind(integer(limit)).fetch_all(conn))
+    query(sql::SCHEDULE_FAILURES, (schedule, limit)).all(conn)
 }
 
 /// Counts the ready snapshots that a schedule owns.
 pub fn count_snapshots(conn: &mut SqliteConnection, schedule: Uuid) -> Loading<'_, u64> {
-    let query = sqlx::query_scalar(sql::COUNT_SCHEDULE_SNAPSHOTS);
-    Box::pin(query.bind(schedule.to_string()).fetch_one(conn))
+    query(sql::COUNT_SCHEDULE_SNAPSHOTS, schedule).value(conn)
 }
 
 /// Counts the snapshots of all schedules that have not been taken yet, and those that are not ready yet.
 pub fn count_in_flight(conn: &mut SqliteConnection) -> Loading<'_, (u64, u64)> {
-    Box::pin(sqlx::query_as(sql::COUNT_SCHEDULED_IN_FLIGHT).fetch_one(conn))
+    query(sql::COUNT_SCHEDULED_IN_FLIGHT, ()).one(conn)
 }
 
 /// Loads up to `limit` finished snapshots after which retention has not been applied yet, oldest first, each with
 /// the ID of its schedule.
 pub fn prune_pending(conn: &mut SqliteConnection, limit: u64) -> Loading<'_, Vec<(Uuid, SnapshotId)>> {
     Box::pin(async move {
-        let query = sqlx::query(sql::PRUNE_PENDING).bind(integer(limit));
         let ids = |row: &SqliteRow| Ok((uuid(row, "schedule")?, SnapshotId(uuid(row, "id")?)));
-        query.fetch_all(conn).await?.iter().map(ids).collect()
+        query(sql::PRUNE_PENDING, limit)
+            .rows(conn)
+            .await?
+            .iter()
+            .map(ids)
+            .collect()
     })
 }
 
 /// Loads the snapshots with the same schedule ID and volume ID as `snapshot`, newest first.
 pub fn series_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, Vec<OwnedSnapshot>> {
     Box::pin(async move {
-        let query = sqlx::query(sql::SNAPSHOT_SERIES).bind(snapshot.to_string());
         let (mut series, mut suspects) = (Vec::new(), BTreeSet::new());
-        for row in query.fetch_all(&mut *conn).await? {
+        for row in query(sql::SNAPSHOT_SERIES, snapshot).rows(conn).await? {
             let one = OwnedSnapshot::from_row(&row)?;
             if one.content == Content::Good && row.try_get("has_damage")? {
                 suspects.insert(one.id);

@@ -6,10 +6,12 @@
 //!            ended by a user: cancelled                timed out: overdue
 //! ```
 
+use sqlx::Row;
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Error, Row};
 use stor_replication::ids::{ReplicaId, ScrubRun};
 use stor_replication::scrub::{ScrubEnd, ScrubTask};
+
+use crate::db::{Result, optional, words};
 
 /// The life cycle phase of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,23 +28,11 @@ pub enum ScrubPhase {
     Overdue,
 }
 
+words!(ScrubPhase {
+    Running = "running", Complete = "complete", TooManyMismatches = "too-much", Cancelled = "cancelled", Overdue = "overdue"
+});
+
 impl ScrubPhase {
-    const NAMES: [(Self, &'static str); 5] = [
-        (Self::Running, "running"),
-        (Self::Complete, "complete"),
-        (Self::TooManyMismatches, "too-much"),
-        (Self::Cancelled, "cancelled"),
-        (Self::Overdue, "overdue"),
-    ];
-
-    /// The name under which the phase is stored.
-    pub fn word(self) -> &'static str {
-        Self::NAMES
-            .iter()
-            .find(|(phase, _)| *phase == self)
-            .map_or("", |(_, word)| word)
-    }
-
     /// The final phase for the end that an engine reported.
     pub fn from_end(end: ScrubEnd) -> Self {
         match end {
@@ -143,17 +133,10 @@ impl Scrub {
     }
 
     /// Decodes the scrub columns of a volume row that was joined with the scrubs table.
-    pub(super) fn from_joined_row(row: &SqliteRow) -> Result<Option<Self>, Error> {
-        let Some(name) = row.try_get::<Option<String>, _>("scrub_phase")? else {
+    pub(super) fn from_joined_row(row: &SqliteRow) -> Result<Option<Self>> {
+        let Some(phase) = optional(row, "scrub_phase", ScrubPhase::from_word)? else {
             return Ok(None);
         };
-        let phase = ScrubPhase::NAMES.iter().find(|(_, known)| *known == name);
-        let phase = phase
-            .map(|(phase, _)| *phase)
-            .ok_or_else(|| Error::ColumnDecode {
-                index: "scrub_phase".into(),
-                source: format!("unexpected value {name:?}").into(),
-            })?;
         Ok(Some(Self {
             run: row.try_get("run")?,
             phase,

@@ -20,7 +20,8 @@ mod decode;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sqlx::{Error, SqliteConnection};
+use decode::SnapshotReplicaRow;
+use sqlx::SqliteConnection;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::snapshot_rebuild::all_replicas_have_snapshot;
 use stor_replication::volume_row::{ReplicaEntry, SyncState};
@@ -30,10 +31,9 @@ use super::command::{CloneSpec, FreezePhase};
 use super::row::{ReplicaLocation, ReplicaPhase, Volume, VolumePhase};
 use super::sql;
 use crate::checksums::{CopyCondition, Loss};
-use crate::query::Loading;
-use decode::SnapshotReplicaRow;
-
-type Result<T> = std::result::Result<T, Error>;
+use crate::db::{Json, Loading, Result, query, words};
+use crate::load::volume_of_key;
+use crate::outcome::{Kind, Object};
 
 /// Maximum number of volumes in a snapshot group. All of them pause writes until the last one has paused.
 pub const MAX_GROUP_SIZE: usize = 64;
@@ -65,39 +65,10 @@ pub enum SnapshotReplicaPhase {
     Deleting,
 }
 
-impl SnapshotPhase {
-    const NAMES: [(Self, &'static str); 5] = [
-        (Self::Creating, "creating"),
-        (Self::Taken, "taken"),
-        (Self::Ready, "ready"),
-        (Self::Failed, "failed"),
-        (Self::Deleting, "deleting"),
-    ];
-
-    /// The name under which the phase is stored.
-    pub fn word(self) -> &'static str {
-        Self::NAMES
-            .iter()
-            .find(|(phase, _)| *phase == self)
-            .map_or("", |(_, word)| word)
-    }
-}
-
-impl SnapshotReplicaPhase {
-    const NAMES: [(Self, &'static str); 3] = [
-        (Self::Creating, "creating"),
-        (Self::Ready, "ready"),
-        (Self::Deleting, "deleting"),
-    ];
-
-    /// The name under which the phase is stored.
-    pub fn word(self) -> &'static str {
-        Self::NAMES
-            .iter()
-            .find(|(phase, _)| *phase == self)
-            .map_or("", |(_, word)| word)
-    }
-}
+words!(SnapshotPhase {
+    Creating = "creating", Taken = "taken", Ready = "ready", Failed = "failed", Deleting = "deleting"
+});
+words!(SnapshotReplicaPhase { Creating = "creating", Ready = "ready", Deleting = "deleting" });
 
 /// A snapshot with its snapshot replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -149,6 +120,10 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    pub(crate) fn object(&self) -> Object {
+        Object::new(Kind::Snapshot, self.full_name())
+    }
+
     /// The key by which lists are sorted and paged: the volume name, then the order of the requests.
     pub fn list_key(&self) -> String {
         format!("{} {:020} {}", self.volume_name, self.queued, self.id)
@@ -359,47 +334,34 @@ pub fn snapshots<'a>(
     filter: SnapshotFilter<'a>,
 ) -> Loading<'a, Vec<Snapshot>> {
     Box::pin(async move {
-        let query = match filter {
-            SnapshotFilter::All => sqlx::query_scalar(sql::SNAPSHOT_IDS),
-            SnapshotFilter::Pending => sqlx::query_scalar(sql::SNAPSHOT_IDS_PENDING),
-            SnapshotFilter::Volume(volume) => {
-                sqlx::query_scalar(sql::SNAPSHOT_IDS_OF).bind(volume.to_string())
-            }
-            SnapshotFilter::VolumeName(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
-            SnapshotFilter::Node(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
-            SnapshotFilter::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
-            SnapshotFilter::Volumes(ids) => {
-                sqlx::query_scalar(sql::SNAPSHOT_IDS_OF_ANY).bind(serde_json::Value::from(ids).to_string())
-            }
-            SnapshotFilter::Misplaced(ids) => {
-                sqlx::query_scalar(sql::SNAPSHOT_IDS_MISPLACED).bind(serde_json::Value::from(ids).to_string())
-            }
+        let ids = match filter {
+            SnapshotFilter::All => query(sql::SNAPSHOT_IDS, ()),
+            SnapshotFilter::Pending => query(sql::SNAPSHOT_IDS_PENDING, ()),
+            SnapshotFilter::Volume(volume) => query(sql::SNAPSHOT_IDS_OF, volume),
+            SnapshotFilter::VolumeName(volume) => query(sql::SNAPSHOT_IDS_NAMED, volume),
+            SnapshotFilter::Node(node) => query(sql::SNAPSHOT_IDS_ON, node),
+            SnapshotFilter::Clones => query(sql::SNAPSHOT_IDS_CLONES, ()),
+            SnapshotFilter::Volumes(ids) => query(sql::SNAPSHOT_IDS_OF_ANY, Json(ids)),
+            SnapshotFilter::Misplaced(ids) => query(sql::SNAPSHOT_IDS_MISPLACED, Json(ids)),
             SnapshotFilter::Page {
                 after,
                 limit,
                 volume,
                 tenant,
                 node,
-            } => sqlx::query_scalar(sql::SNAPSHOT_IDS_PAGE)
-                .bind(volume.unwrap_or(crate::load::volume_of_key(after)))
+            } => {
                 // Names are ASCII.
-                .bind(volume.unwrap_or("\u{80}"))
-                .bind(after)
-                .bind(tenant)
-                .bind(node)
-                .bind(crate::query::integer(limit)),
-            SnapshotFilter::StoredOn(node, pool) => {
-                sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool)
+                let names = (volume.unwrap_or(volume_of_key(after)), volume.unwrap_or("\u{80}"));
+                query(sql::SNAPSHOT_IDS_PAGE, (names, after, tenant, node, limit))
             }
-            SnapshotFilter::Group(group) => {
-                sqlx::query_scalar(sql::SNAPSHOT_IDS_IN_GROUP).bind(group.to_string())
-            }
+            SnapshotFilter::StoredOn(node, pool) => query(sql::SNAPSHOT_IDS_AT, (node, pool)),
+            SnapshotFilter::Group(group) => query(sql::SNAPSHOT_IDS_IN_GROUP, group),
             SnapshotFilter::Listed(ids) => {
                 let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
                 return load(conn, &ids).await;
             }
         };
-        let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
+        let ids: Vec<String> = ids.values(conn).await?;
         load(conn, &ids).await
     })
 }
@@ -427,15 +389,9 @@ async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapsho
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let list = serde_json::Value::from(ids).to_string();
-    let mut found: Vec<Snapshot> = sqlx::query_as(sql::SNAPSHOTS)
-        .bind(&list)
-        .fetch_all(&mut *conn)
-        .await?;
-    let rows: Vec<SnapshotReplicaRow> = sqlx::query_as(sql::SNAPSHOT_REPLICAS)
-        .bind(&list)
-        .fetch_all(conn)
-        .await?;
+    let list = Json(ids);
+    let mut found: Vec<Snapshot> = query(sql::SNAPSHOTS, &list).all(conn).await?;
+    let rows: Vec<SnapshotReplicaRow> = query(sql::SNAPSHOT_REPLICAS, &list).all(conn).await?;
     let mut by_id: BTreeMap<_, _> = found.iter_mut().map(|snapshot| (snapshot.id, snapshot)).collect();
     for SnapshotReplicaRow(id, replica, snap_replica) in rows {
         if let Some(snapshot) = by_id.get_mut(&id) {
@@ -447,17 +403,12 @@ async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapsho
 
 /// Loads the sources of the replicas that a node must create from snapshots.
 pub fn sources_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<Source>> {
-    Box::pin(async move { sqlx::query_as(sql::SOURCES_ON).bind(node).fetch_all(conn).await })
+    query(sql::SOURCES_ON, node).all(conn)
 }
 
 /// Counts the replicas that are still being created from a snapshot.
 pub fn count_dependents(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, u64> {
-    Box::pin(async move {
-        sqlx::query_scalar(sql::SOURCE_USERS)
-            .bind(snapshot.to_string())
-            .fetch_one(conn)
-            .await
-    })
+    query(sql::SOURCE_USERS, snapshot).value(conn)
 }
 
 /// By node and pool, how many replicas belong to volumes restored from a snapshot or cloned from its volume.
@@ -466,10 +417,8 @@ pub fn clones_by_pool<'a>(
     snapshot: &'a Snapshot,
 ) -> Loading<'a, BTreeMap<(String, String), u64>> {
     Box::pin(async move {
-        let counts: Vec<(String, String, u64)> = sqlx::query_as(sql::CLONES_BY_POOL)
-            .bind(snapshot.id.to_string())
-            .bind(snapshot.volume.to_string())
-            .fetch_all(conn)
+        let counts: Vec<(String, String, u64)> = query(sql::CLONES_BY_POOL, (snapshot.id, snapshot.volume))
+            .all(conn)
             .await?;
         Ok(counts
             .into_iter()
@@ -481,9 +430,8 @@ pub fn clones_by_pool<'a>(
 /// Loads the ID of the volume from which a volume was cloned.
 pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
     Box::pin(async move {
-        Ok(sqlx::query_scalar::<_, Option<String>>(sql::CLONE_OF)
-            .bind(volume.to_string())
-            .fetch_optional(conn)
+        Ok(query(sql::CLONE_OF, volume)
+            .optional_value::<Option<String>>(conn)
             .await?
             .flatten())
     })
@@ -492,9 +440,8 @@ pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Op
 /// Loads the ID of the snapshot from which a volume was restored.
 pub fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
     Box::pin(async move {
-        Ok(sqlx::query_scalar::<_, Option<String>>(sql::VOLUME_SOURCE)
-            .bind(volume.to_string())
-            .fetch_optional(conn)
+        Ok(query(sql::VOLUME_SOURCE, volume)
+            .optional_value::<Option<String>>(conn)
             .await?
             .flatten())
     })
@@ -506,11 +453,5 @@ pub fn count_replicas_on<'a>(
     node: &'a str,
     pool: Option<&'a str>,
 ) -> Loading<'a, u64> {
-    Box::pin(async move {
-        sqlx::query_scalar(sql::COUNT_SNAPSHOT_REPLICAS)
-            .bind(node)
-            .bind(pool)
-            .fetch_one(conn)
-            .await
-    })
+    query(sql::COUNT_SNAPSHOT_REPLICAS, (node, pool)).value(conn)
 }

@@ -9,7 +9,7 @@ use sqlx::SqliteConnection;
 use thiserror::Error;
 
 use crate::api_token::ApiToken;
-use crate::query::Loading;
+use crate::db::{Json, Loading, query};
 use crate::sql;
 
 /// Number of bits that precede the IPv4 address in an IPv4-mapped IPv6 address.
@@ -87,10 +87,11 @@ pub fn token_for<'a>(
     address: IpAddr,
     at: &'a str,
 ) -> Loading<'a, Option<ApiToken>> {
-    let networks: serde_json::Value = Network::containing(address).map(|one| one.to_string()).collect();
+    let networks: Vec<_> = Network::containing(address).map(|one| one.to_string()).collect();
     Box::pin(async move {
-        let query = sqlx::query_as(sql::API_TOKEN_BY_NETWORK).bind(networks.to_string());
-        let found: Option<ApiToken> = query.fetch_optional(conn).await?;
+        let found: Option<ApiToken> = query(sql::API_TOKEN_BY_NETWORK, Json(networks))
+            .optional(conn)
+            .await?;
         Ok(found.filter(|token| !token.is_expired(at)))
     })
 }

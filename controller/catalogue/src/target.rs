@@ -8,7 +8,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, SqliteConnection};
 
 use crate::command::StoredTargetSpec;
-use crate::query::{Loading, Result, json, malformed};
+use crate::db::{Loading, Result, json, malformed, query};
 use crate::row::{Attachment, Volume};
 use crate::{load, sql};
 
@@ -54,12 +54,12 @@ pub fn gateway(volume: &Volume) -> Option<(&str, &Attachment)> {
 
 /// Loads all targets, ordered by name.
 pub fn targets(conn: &mut SqliteConnection) -> Loading<'_, Vec<Target>> {
-    Box::pin(sqlx::query_as(sql::TARGETS).fetch_all(conn))
+    query(sql::TARGETS, ()).all(conn)
 }
 
 /// Loads a target by name.
 pub fn target<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Target>> {
-    Box::pin(sqlx::query_as(sql::TARGET).bind(name).fetch_optional(conn))
+    query(sql::TARGET, name).optional(conn)
 }
 
 /// Loads all targets with their volumes, ordered by name.

@@ -5,7 +5,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
 use crate::command::{RateLimits, StoredTenantSpec};
-use crate::query::{Loading, Result, integer, json};
+use crate::db::{Loading, Result, json, query};
 
 /// A tenant with its current usage.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,7 +87,7 @@ impl Tenant {
 
 /// Loads a tenant by name.
 pub fn tenant<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Tenant>> {
-    Box::pin(async move { sqlx::query_as(sql::TENANT).bind(name).fetch_optional(conn).await })
+    query(sql::TENANT, name).optional(conn)
 }
 
 /// Loads all tenants, ordered by name.
@@ -97,11 +97,5 @@ pub fn all(conn: &mut SqliteConnection) -> Loading<'_, Vec<Tenant>> {
 
 /// Loads up to `limit` tenants whose names sort after `after`, ordered by name.
 pub fn tenants<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Tenant>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::TENANTS)
-            .bind(after)
-            .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
+    query(sql::TENANTS, (after, limit)).all(conn)
 }

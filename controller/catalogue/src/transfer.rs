@@ -8,7 +8,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use crate::query::{Loading, Result, uuid};
+use crate::db::{Loading, Result, optional, query, uuid};
 use crate::sql;
 
 /// An import or an export.
@@ -40,10 +40,7 @@ impl FromRow<'_, SqliteRow> for Transfer {
         Ok(Self {
             id: uuid(row, "id")?,
             volume: VolumeId(uuid(row, "volume")?),
-            snapshot: match row.try_get::<Option<&str>, _>("snapshot")? {
-                Some(_) => Some(SnapshotId(uuid(row, "snapshot")?)),
-                None => None,
-            },
+            snapshot: optional(row, "snapshot", |id| id.parse().ok().map(SnapshotId))?,
             is_temporary: row.try_get("is_temporary")?,
             tenant: row.try_get("tenant")?,
             checksum: row.try_get("checksum")?,
@@ -53,14 +50,10 @@ impl FromRow<'_, SqliteRow> for Transfer {
 
 /// Loads one transfer.
 pub fn transfer(conn: &mut SqliteConnection, id: Uuid) -> Loading<'_, Option<Transfer>> {
-    Box::pin(
-        sqlx::query_as(sql::TRANSFER)
-            .bind(id.to_string())
-            .fetch_optional(conn),
-    )
+    query(sql::TRANSFER, id).optional(conn)
 }
 
 /// Loads all transfers.
 pub fn transfers(conn: &mut SqliteConnection) -> Loading<'_, Vec<Transfer>> {
-    Box::pin(sqlx::query_as(sql::TRANSFERS).fetch_all(conn))
+    query(sql::TRANSFERS, ()).all(conn)
 }

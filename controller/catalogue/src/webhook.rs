@@ -10,7 +10,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{Row, SqliteConnection};
 use stor_api::objects::{Secret, Severity};
 
-use crate::query::{Loading, json, malformed};
+use crate::db::{Loading, json, malformed, query};
 use crate::sql;
 
 /// The settings of a webhook.
@@ -111,8 +111,8 @@ pub fn webhooks(conn: &mut SqliteConnection) -> Loading<'_, Vec<Webhook>> {
         })
     };
     Box::pin(async move {
-        sqlx::query(sql::WEBHOOKS)
-            .fetch_all(conn)
+        query(sql::WEBHOOKS, ())
+            .rows(conn)
             .await?
             .iter()
             .map(decode)

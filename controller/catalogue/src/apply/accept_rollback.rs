@@ -3,14 +3,11 @@
 use stor_replication::ids::{ConfigSeq, Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{EjectReason, Rejection, SyncState};
 
-use super::protection::ensure_unprotected;
-use super::replica::ensure_available;
-use super::target::ensure_not_exported;
+use super::guards::Intent;
 use super::view_change::view_rejected;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY};
-use crate::outcome::{Kind, Object, Outcome};
+use crate::outcome::Outcome;
 
 impl Apply<'_> {
     pub(super) async fn accept_rollback(
@@ -20,18 +17,18 @@ impl Apply<'_> {
         replica: ReplicaId,
     ) -> ApplyResult {
         let volume = self.require_verified(id).await?;
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
-        ensure_unprotected(&volume)?;
-        ensure_not_exported(&volume)?;
         let is_stale = !volume.row.in_sync().any(|member| member == replica);
         if is_stale && self.feature_version >= DATA_GUARDS {
             // A maintenance engine is preempted: it would wait for the lost replicas for ever.
-            ensure_unused(&volume, false)?;
-            ensure_available(&volume)?;
-        } else if let Some(node) = volume.row.owner.clone() {
-            return Err(view_rejected(&volume, Rejection::Attached { node }).into());
+            volume.ensure_may(Intent::AcceptStaleReplica)?;
+        } else {
+            volume.ensure_may(Intent::AcceptRollback)?;
+            if let Some(node) = volume.row.owner.clone() {
+                return Err(view_rejected(&volume, Rejection::Attached { node }).into());
+            }
         }
         let source = volume.row.replicas.get(&replica);
         let source =
@@ -76,8 +73,7 @@ impl Apply<'_> {
             "Volume {} continues from the older data of its replica on node {node}; later writes are lost.",
             volume.name
         );
-        self.event(Severity::Warning, "volume-adopted", &object, &message)
-            .await?;
+        self.warn("volume-adopted", &object, &message).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 }

@@ -2,9 +2,9 @@
 
 use super::{Apply, ApplyResult, expect_revision};
 use crate::annotation::{self, AnnotationKind, AnnotationWrite};
+use crate::db::query;
 use crate::feature_version::ANNOTATIONS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::sql;
 
 /// What an annotation counts in addition to its value, so that the size limits also bound the number of rows.
@@ -32,8 +32,7 @@ impl Apply<'_> {
             (None, None) => self.tenant.filter(|_| write.kind.has_owner()).map(str::to_owned),
         };
         if !self.can_see(owner.as_deref()) {
-            let difference = "the name is already in use".to_owned();
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists("the name is already in use"));
         }
         // For the owner of a volume, an annotation that another owner has left does not exist. Only a
         // cluster-wide caller can have read its revision.
@@ -51,20 +50,23 @@ impl Apply<'_> {
         let bytes = write.value.len() as u64 + ROW_OVERHEAD_BYTES;
         let replaced = stored.as_ref().filter(|stored| stored.tenant == owner);
         let added = bytes.saturating_sub(replaced.map_or(0, |stored| stored.bytes));
-        self.check_annotation_limit(object, owner.as_deref(), added)
+        self.check_annotation_limit(&object, owner.as_deref(), added)
             .await?;
         if !self.dry_run {
-            sqlx::query(sql::SET_ANNOTATION)
-                .bind(write.kind.word())
-                .bind(&write.name)
-                .bind(&owner)
-                .bind(write.keep)
-                .bind(stored.as_ref().map_or(self.at, |stored| stored.created.as_str()))
-                .bind(integer(self.index))
-                .bind(integer(bytes))
-                .bind(&write.value)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::SET_ANNOTATION,
+                (
+                    write.kind.word(),
+                    &write.name,
+                    &owner,
+                    write.keep,
+                    stored.as_ref().map_or(self.at, |stored| stored.created.as_str()),
+                    self.index,
+                    bytes,
+                    &write.value,
+                ),
+            )
+            .await?;
         }
         Ok(stored.map_or(Outcome::Created, |_| Outcome::Changed))
     }
@@ -80,7 +82,7 @@ impl Apply<'_> {
             Object::new(Kind::Volume, volume),
             "the name is already in use".to_owned(),
         );
-        Err(Rejected::Exists { object, difference }.into())
+        Err(object.exists(difference))
     }
 
     /// Deletes the annotation that another tenant has stored under the name of a new volume.
@@ -92,8 +94,7 @@ impl Apply<'_> {
         let kind = AnnotationKind::Volume;
         let stored = annotation::annotation(self.conn, kind, volume, None).await?;
         if stored.is_some_and(|stored| stored.tenant.is_some() && stored.tenant.as_deref() != owner) {
-            let delete = sqlx::query(sql::DELETE_ANNOTATION).bind(kind.word()).bind(volume);
-            delete.execute(&mut *self.conn).await?;
+            self.run(sql::DELETE_ANNOTATION, (kind.word(), volume)).await?;
         }
         Ok(())
     }
@@ -105,29 +106,25 @@ impl Apply<'_> {
             return Ok(None);
         }
         let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
-        let owner: Option<Owner> = sqlx::query_scalar(sql::VOLUME_TENANT)
-            .bind(volume)
-            .fetch_optional(&mut *self.conn)
+        let owner: Option<Owner> = query(sql::VOLUME_TENANT, volume)
+            .optional_value(self.conn)
             .await?;
         if owner.is_some() || snapshot.is_empty() {
             return Ok(owner);
         }
-        Ok(sqlx::query_scalar(sql::SNAPSHOT_TENANT)
-            .bind(volume)
-            .bind(snapshot)
-            .fetch_optional(&mut *self.conn)
+        Ok(query(sql::SNAPSHOT_TENANT, (volume, snapshot))
+            .optional_value(self.conn)
             .await?)
     }
 
     async fn check_annotation_limit(
         &mut self,
-        object: Object,
+        object: &Object,
         owner: Option<&str>,
         added: u64,
     ) -> ApplyResult<()> {
-        let used: Option<u64> = sqlx::query_scalar(sql::ANNOTATION_BYTES)
-            .bind(owner.unwrap_or_default())
-            .fetch_optional(&mut *self.conn)
+        let used: Option<u64> = query(sql::ANNOTATION_BYTES, owner.unwrap_or_default())
+            .optional_value(self.conn)
             .await?;
         let (limit, whose) = match owner {
             Some(tenant) => (MAX_TENANT_BYTES, format!("of tenant {tenant}")),
@@ -141,7 +138,7 @@ impl Apply<'_> {
             "would bring the annotations {whose} to {total} bytes, but their limit is {} MiB",
             limit >> 20
         );
-        Err(Rejected::Quota { object, reason }.into())
+        Err(object.over_quota(reason))
     }
 
     pub(super) async fn delete_annotation(
@@ -154,15 +151,11 @@ impl Apply<'_> {
         self.require_feature_version(ANNOTATIONS, &object)?;
         let stored = annotation::annotation(self.conn, kind, name, None).await?;
         let Some(stored) = stored.filter(|stored| self.can_see(stored.tenant.as_deref())) else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, stored.revision)?;
         if !self.dry_run {
-            sqlx::query(sql::DELETE_ANNOTATION)
-                .bind(kind.word())
-                .bind(name)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_ANNOTATION, (kind.word(), name)).await?;
         }
         Ok(Outcome::Changed)
     }

@@ -3,27 +3,26 @@
 use stor_replication::ids::{Epoch, Milestone};
 use stor_replication::volume_row::{Change, VolumeRow, decide};
 
-use super::deferred_delete::ensure_not_deleted;
+use super::guards::Intent;
 use super::multi_attach::still_detaching;
 use super::node::count;
-use super::restore_in_place::ensure_consistent;
-use super::target::ensure_not_exported;
 use super::view_change::view_rejected;
 use super::volume_settings::initializes;
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::command::{Attach, Detach, Purpose};
+use crate::db::query;
 use crate::feature_version::DATA_GUARDS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::row::{Attachment, Volume, VolumePhase};
+use crate::outcome::{Kind, Object, Outcome};
+use crate::row::{Attachment, Volume};
 use crate::sql;
 
 impl Apply<'_> {
     pub(super) async fn request_attach(&mut self, attach: &Attach) -> ApplyResult {
-        let volume = self.require_verified(attach.volume).await?;
-        if attach.purpose == Purpose::User {
-            ensure_not_exported(&volume)?;
-        }
+        let volume = self.require_volume(attach.volume).await?;
+        volume.ensure_may(match attach.purpose {
+            Purpose::User => Intent::Attach,
+            Purpose::Maintenance => Intent::Maintain,
+        })?;
         self.attach(volume, attach).await
     }
 
@@ -34,40 +33,18 @@ impl Apply<'_> {
             .as_ref()
             .is_some_and(|one| one.purpose == Purpose::User)
         {
-            ensure_not_exported(&volume)?;
+            volume.ensure_may(Intent::Detach)?;
         }
         self.detach(volume, detach.expect, detach.force).await
     }
 
+    /// Attaches a volume whose guards the caller has checked.
     pub(super) async fn attach(&mut self, volume: Volume, attach: &Attach) -> ApplyResult {
-        let object = Object::new(Kind::Volume, &volume.name);
-        if attach.purpose == Purpose::User {
-            ensure_not_deleted(&volume)?;
-        }
-        match volume.phase {
-            VolumePhase::Available => {}
-            VolumePhase::Creating => {
-                return Err(Rejected::State {
-                    object,
-                    state: "is still being created".into(),
-                }
-                .into());
-            }
-            VolumePhase::Deleting => {
-                return Err(Rejected::State {
-                    object,
-                    state: "is being deleted".into(),
-                }
-                .into());
-            }
-        }
-        if attach.purpose == Purpose::User {
-            ensure_consistent(&volume)?;
-        }
+        let object = volume.object();
         // An exclusive attach fences all previous engines, including the node's own, so it need not wait.
         let keeps_others = attach.shared || !volume.secondaries.is_empty() && !attach.force;
         if volume.fenced.contains_key(&attach.node) && keeps_others {
-            return Err(still_detaching(&volume, &attach.node).into());
+            return Err(still_detaching(&volume, &attach.node));
         }
         let node = self.require_node(&attach.node).await?;
         Self::check_node_tenant(&volume, &node)?;
@@ -97,7 +74,7 @@ impl Apply<'_> {
                 if !force {
                     let object =
                         Object::new(Kind::Attachment, format!("of volume {} on {owner}", volume.name));
-                    return Err(Rejected::Exists { object, difference }.into());
+                    return Err(object.exists(difference));
                 }
             }
         }
@@ -135,10 +112,8 @@ impl Apply<'_> {
         let Some(limit) = attach.max_volumes else {
             return Ok(());
         };
-        let attached: u32 = sqlx::query_scalar(sql::COUNT_OTHERS_ON)
-            .bind(&attach.node)
-            .bind(attach.volume.to_string())
-            .fetch_one(&mut *self.conn)
+        let attached: u32 = query(sql::COUNT_OTHERS_ON, (&attach.node, attach.volume))
+            .value(self.conn)
             .await?;
         if attached < limit {
             return Ok(());
@@ -148,7 +123,7 @@ impl Apply<'_> {
             "has reached its volume limit: {} attached, limit {limit}",
             count(attached.into(), "volume")
         );
-        Err(Rejected::Quota { object, reason }.into())
+        Err(object.over_quota(reason))
     }
 
     pub(super) async fn detach(&mut self, volume: Volume, expect: Epoch, force: bool) -> ApplyResult {
@@ -180,10 +155,7 @@ impl Apply<'_> {
             }
             return Ok(Outcome::Row(Box::new(row)));
         }
-        sqlx::query(sql::MARK_DETACHING)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::MARK_DETACHING, id).await?;
         let row = VolumeRow {
             revision: self.index,
             ..volume.row.clone()
@@ -197,12 +169,12 @@ impl Apply<'_> {
         let (name, node) = (&volume.name, &attach.node);
         let object = Object::new(Kind::Attachment, format!("of volume {name} on {node}"));
         self.require_feature_version(DATA_GUARDS, &object)?;
-        ensure_not_exported(&volume)?;
+        volume.ensure_may(Intent::Detach)?;
         let Some(current) = volume.user_attachment(node).filter(|current| current.detaching) else {
             return Ok(Outcome::Unchanged);
         };
         if let Some(difference) = current.difference(attach) {
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(difference));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -212,20 +184,11 @@ impl Apply<'_> {
         } else {
             sql::WITHDRAW_DETACH
         };
-        sqlx::query(statement)
-            .bind(attach.volume.to_string())
-            .bind(integer(current.number))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(statement, (attach.volume, current.number)).await?;
         self.store_row(&volume, volume.row.clone()).await?;
         let message = format!("Volume {name} stays attached on node {node}: its detach was withdrawn.");
-        self.event(
-            Severity::Info,
-            "volume-attached",
-            &Object::new(Kind::Volume, name),
-            &message,
-        )
-        .await?;
+        self.info("volume-attached", &Object::new(Kind::Volume, name), &message)
+            .await?;
         Ok(Outcome::Changed)
     }
 
@@ -248,15 +211,13 @@ impl Apply<'_> {
             let message = format!(
                 "Volume {name} was forcibly detached from node {old}; its engine on that node is fenced."
             );
-            self.event(Severity::Warning, "volume-fenced", object, &message)
-                .await?;
+            self.warn("volume-fenced", object, &message).await?;
         }
         match attach.purpose {
             Purpose::User => {
                 let details = describe_mode(&attach.transport, attach.read_only);
                 let message = format!("Volume {name} was attached on node {node} ({details}).");
-                self.event(Severity::Info, "volume-attached", object, &message)
-                    .await
+                self.info("volume-attached", object, &message).await
             }
             Purpose::Maintenance => self.record_maintenance_start(before, node).await,
         }

@@ -2,11 +2,10 @@
 
 use super::Apply;
 use crate::audit::{DENIED_REQUEST, MAX_AUDIT_ENTRIES, MAX_DENIAL_ENTRIES, Summary, stored_text};
-use crate::command::By;
-use crate::command::{Action, Note};
+use crate::command::{Action, By, Note};
+use crate::db::query;
 use crate::feature_version::DENIAL_RETENTION;
 use crate::outcome::{Outcome, Reply};
-use crate::query::integer;
 use crate::sql;
 
 /// Maximum number of logins and logouts in the log. A viewer could otherwise displace all changes.
@@ -28,15 +27,19 @@ impl Apply<'_> {
         }
         let summary = Summary::of(action);
         let change = summary.change(self.conn).await?;
-        sqlx::query(sql::ADD_AUDIT)
-            .bind(self.at)
-            .bind(stored_text(&principal.actor))
-            .bind(stored_text(&principal.origin))
-            .bind(stored_text(&principal.request))
-            .bind(change)
-            .bind(summary.outcome(reply))
-            .execute(&mut *self.conn)
-            .await?;
+        query(
+            sql::ADD_AUDIT,
+            (
+                self.at,
+                stored_text(&principal.actor),
+                stored_text(&principal.origin),
+                stored_text(&principal.request),
+                change,
+                summary.outcome(reply),
+            ),
+        )
+        .execute(self.conn)
+        .await?;
         self.trim_audit(action).await
     }
 
@@ -45,16 +48,13 @@ impl Apply<'_> {
         if matches!(action, Action::Note(Note { name, .. }) if name == DENIED_REQUEST)
             && self.feature_version >= DENIAL_RETENTION
         {
-            sqlx::query(sql::TRIM_AUDIT_OF_CHANGE)
-                .bind(DENIED_REQUEST)
-                .bind(integer(MAX_DENIAL_ENTRIES))
-                .execute(&mut *self.conn)
+            query(sql::TRIM_AUDIT_OF_CHANGE, (DENIED_REQUEST, MAX_DENIAL_ENTRIES))
+                .execute(self.conn)
                 .await?;
         }
         if matches!(action, Action::LogIn(_) | Action::EndSession { .. }) {
-            sqlx::query(sql::logins::TRIM_AUDITED_LOGINS)
-                .bind(MAX_LOGIN_ENTRIES)
-                .execute(&mut *self.conn)
+            query(sql::logins::TRIM_AUDITED_LOGINS, MAX_LOGIN_ENTRIES)
+                .execute(self.conn)
                 .await?;
         }
         let (statement, limit) = if self.feature_version >= DENIAL_RETENTION {
@@ -62,10 +62,7 @@ impl Apply<'_> {
         } else {
             (sql::TRIM_AUDIT, MAX_AUDIT_ENTRIES)
         };
-        sqlx::query(statement)
-            .bind(integer(limit))
-            .execute(&mut *self.conn)
-            .await?;
+        query(statement, limit).execute(self.conn).await?;
         Ok(())
     }
 }

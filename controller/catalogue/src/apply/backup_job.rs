@@ -7,15 +7,15 @@ use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::backup_request::subjects;
-use super::{Apply, ApplyError, ApplyResult, Severity, json};
+use super::{Apply, ApplyError, ApplyResult, Severity};
 use crate::backup::{self, Job};
 use crate::command::{JobEnd, JobResult};
+use crate::db::{Json, query};
 use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS, VERDICTS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
-use crate::schedule::Content;
-use crate::{load, schedule, sql};
+use crate::schedule::{self, Content};
+use crate::{load, sql};
 
 /// Number of finished jobs that are kept.
 const MAX_FINISHED_JOBS: u64 = 1_000;
@@ -24,9 +24,9 @@ impl Apply<'_> {
     async fn require_backup_job(&mut self, id: Uuid) -> ApplyResult<Job> {
         let found = backup::job(self.conn, id).await?;
         let object = Object::new(Kind::BackupJob, id.to_string());
-        Ok(found
+        found
             .filter(|job| self.can_see(job.backup.tenant.as_deref()))
-            .ok_or(Rejected::NotFound { object })?)
+            .ok_or_else(|| object.not_found())
     }
 
     /// Loads a job that is unfinished and still on `node`, so that a late command changes nothing.
@@ -36,8 +36,7 @@ impl Apply<'_> {
             return Ok(job);
         }
         let object = Object::new(Kind::BackupJob, id.to_string());
-        let state = "has ended or moved to another node".to_owned();
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state("has ended or moved to another node"))
     }
 
     pub(super) async fn assign_backup_job(
@@ -59,11 +58,7 @@ impl Apply<'_> {
                 .snapshot_is_unformatted(SnapshotId(description.snapshot_id))
                 .await?;
         }
-        sqlx::query(sql::ASSIGN_BACKUP_JOB)
-            .bind(to)
-            .bind(json(&job.task)?)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::ASSIGN_BACKUP_JOB, (to, Json(&job.task), id))
             .await?;
         for node in from.into_iter().chain(to) {
             self.touch(node).await?;
@@ -141,15 +136,11 @@ impl Apply<'_> {
         (backup, snapshot): (&BackupName, Uuid),
         reason: &str,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::damage::SET_BACKUP_DAMAGE)
-            .bind(&job.remote)
-            .bind(json(backup)?)
-            .bind(subjects(&job.task).0.to_string())
-            .bind(snapshot.to_string())
-            .bind(reason)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::damage::SET_BACKUP_DAMAGE,
+            (&job.remote, Json(backup), subjects(&job.task).0, snapshot, reason),
+        )
+        .await
     }
 
     /// Forgets the damage of one backup, or of all backups in the remote.
@@ -158,12 +149,8 @@ impl Apply<'_> {
         remote: &str,
         backup: Option<&BackupName>,
     ) -> ApplyResult<()> {
-        let query = sqlx::query(sql::damage::CLEAR_BACKUP_DAMAGE).bind(remote);
-        query
-            .bind(backup.map(json).transpose()?)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::damage::CLEAR_BACKUP_DAMAGE, (remote, backup.map(Json)))
+            .await
     }
 
     pub(super) async fn cancel_backup_job(&mut self, id: Uuid) -> ApplyResult {
@@ -257,16 +244,9 @@ impl Apply<'_> {
             unverified: result.unverified && self.feature_version >= VERDICTS,
             ..result.clone()
         };
-        sqlx::query(sql::END_BACKUP_JOB)
-            .bind(json(&stored)?)
-            .bind(integer(self.index))
-            .bind(job.id.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::END_BACKUP_JOB, (Json(&stored), self.index, job.id))
             .await?;
-        sqlx::query(sql::TRIM_BACKUP_JOBS)
-            .bind(integer(MAX_FINISHED_JOBS))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::TRIM_BACKUP_JOBS, MAX_FINISHED_JOBS).await?;
         if let Some(node) = &job.node {
             self.touch(node).await?;
         }
@@ -317,13 +297,16 @@ impl Apply<'_> {
     async fn update_schedule(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let run = job.task.run();
         if matches!((&job.task, &result.error), (Task::Backup(_), None)) {
-            sqlx::query(sql::CLEAR_BACKUP_FAILURES)
-                .bind(&job.backup.volume)
-                .bind(&job.remote)
-                .bind(run.map(|run| run.schedule_id.to_string()))
-                .bind(run.map(|run| run.planned))
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::CLEAR_BACKUP_FAILURES,
+                (
+                    &job.backup.volume,
+                    &job.remote,
+                    run.map(|run| run.schedule_id),
+                    run.map(|run| run.planned),
+                ),
+            )
+            .await?;
         }
         let exists = self.schedule_of(run).await?.is_some();
         let Some(run) = run.filter(|_| exists) else {
@@ -334,7 +317,7 @@ impl Apply<'_> {
                 Task::Delete(_) => format!("its expired backups were not deleted: {error}"),
                 _ => error.clone(),
             };
-            let schedule = (&*run.schedule_id.to_string(), &*run.schedule);
+            let schedule = (run.schedule_id, &*run.schedule);
             self.record_schedule_failure(schedule, run.planned, &job.backup.volume, &reason)
                 .await?;
         }
@@ -369,11 +352,12 @@ impl Apply<'_> {
         if self.feature_version < BACKUPS {
             return Ok(());
         }
-        let ids: Vec<String> = sqlx::query_scalar(sql::DISPOSABLE_SNAPSHOTS)
-            .bind(volume.row.volume.to_string())
-            .bind(volume.properties.get(SCHEDULE_PROPERTY))
-            .fetch_all(&mut *self.conn)
-            .await?;
+        let ids: Vec<String> = query(
+            sql::DISPOSABLE_SNAPSHOTS,
+            (volume.row.volume, volume.properties.get(SCHEDULE_PROPERTY)),
+        )
+        .values(self.conn)
+        .await?;
         for id in ids.iter().filter_map(|id| id.parse().ok()) {
             self.delete_snapshot_if_unused(SnapshotId(id)).await?;
         }

@@ -6,11 +6,11 @@ use stor_backup::{BackupName, Description, Run};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::command::{BackupRestore, NewBackup, NewJob};
+use crate::db::{Json, query};
 use crate::feature_version::{BACKUP_CHECKS, MIRRORS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::VolumePhase;
 use crate::snapshot::{self, Snapshot};
 use crate::{backup, load, sql};
@@ -36,10 +36,9 @@ pub(super) fn subjects(task: &Task) -> (Uuid, Vec<(BackupName, Uuid)>) {
 impl Apply<'_> {
     /// Counts the unfinished jobs of a remote or of all remotes, and those among them of the principal's tenant.
     pub(super) async fn count_backup_jobs(&mut self, remote: Option<&str>) -> ApplyResult<(u64, u64)> {
-        let query = sqlx::query_as(sql::COUNT_BACKUP_JOBS)
-            .bind(remote)
-            .bind(self.tenant);
-        Ok(query.fetch_one(&mut *self.conn).await?)
+        Ok(query(sql::COUNT_BACKUP_JOBS, (remote, self.tenant))
+            .one(self.conn)
+            .await?)
     }
 
     /// Rejects a new job if the queue is full.
@@ -49,8 +48,7 @@ impl Apply<'_> {
             return Ok(());
         }
         let object = Object::new(Kind::Remote, remote);
-        let state = "accepts no job now, because too many backup jobs are unfinished".to_owned();
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state("accepts no job now, because too many backup jobs are unfinished"))
     }
 
     async fn is_queued(&mut self, remote: &str, kind: BackupJobKind, name: &BackupName) -> ApplyResult<bool> {
@@ -64,8 +62,7 @@ impl Apply<'_> {
         if self.can_see(name.tenant.as_deref()) {
             return Ok(());
         }
-        let object = Object::new(Kind::Backup, name.to_string());
-        Err(Rejected::NotFound { object }.into())
+        Err(Object::new(Kind::Backup, name.to_string()).not_found())
     }
 
     /// The unfinished backup job of a volume that reads `snapshot` or belongs to `schedule`.
@@ -75,11 +72,8 @@ impl Apply<'_> {
         snapshot: Option<SnapshotId>,
         schedule: Option<Uuid>,
     ) -> ApplyResult<Option<String>> {
-        Ok(sqlx::query_scalar(sql::UNFINISHED_BACKUP)
-            .bind(volume.to_string())
-            .bind(snapshot.map(|id| id.to_string()))
-            .bind(schedule.map(|id| id.to_string()))
-            .fetch_optional(&mut *self.conn)
+        Ok(query(sql::UNFINISHED_BACKUP, (volume, snapshot, schedule))
+            .optional_value(self.conn)
             .await?)
     }
 
@@ -101,8 +95,7 @@ impl Apply<'_> {
             let latest = backup::latest_job(self.conn, &job.remote, BackupJobKind::Backup, &name).await?;
             if let Some(queued) = latest.filter(|job| job.result.is_none()) {
                 if full && queued.task.description().is_some_and(|one| !one.full) {
-                    let difference = "it is being made as an incremental backup".to_owned();
-                    return Err(Rejected::Exists { object, difference }.into());
+                    return Err(object.exists("it is being made as an incremental backup"));
                 }
                 return Ok(Outcome::Unchanged);
             }
@@ -198,8 +191,7 @@ impl Apply<'_> {
             return Ok(());
         }
         let object = Object::new(Kind::Volume, name);
-        let state = "is still being backed up for an earlier run".to_owned();
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state("is still being backed up for an earlier run"))
     }
 
     /// Queues the verification or the deletion of backups.
@@ -236,7 +228,7 @@ impl Apply<'_> {
                 "it was not restored from backup {}, or it was restored with different settings",
                 source.backup
             );
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(difference));
         }
         self.require_job_slot(&job.remote).await?;
         self.create_volume(new).await?;
@@ -259,8 +251,7 @@ impl Apply<'_> {
             "Volume {} is being restored from backup {} in remote {}.",
             new.name, source.backup, job.remote
         );
-        self.event(Severity::Info, "backup-restoring", &object, &message)
-            .await?;
+        self.info("backup-restoring", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -276,24 +267,26 @@ impl Apply<'_> {
             .map(|(backup, snapshot)| (backup.name, snapshot.to_string()))
             .unzip();
         let target = match task {
-            Task::Restore { target, .. } => Some(target.to_string()),
+            Task::Restore { target, .. } => Some(target),
             Task::Backup(_) | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => None,
         };
-        sqlx::query(sql::INSERT_BACKUP_JOB)
-            .bind(id.to_string())
-            .bind(remote)
-            .bind(json(task)?)
-            .bind(backup::kind_of(task).word())
-            .bind(volume.to_string())
-            .bind(first.volume)
-            .bind(names.join(","))
-            .bind(snapshots.join(","))
-            .bind(target)
-            .bind(task.run().map(|run| run.schedule_id.to_string()))
-            .bind(first.tenant)
-            .bind(self.at)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_BACKUP_JOB,
+            (
+                id,
+                remote,
+                Json(task),
+                backup::kind_of(task).word(),
+                volume,
+                first.volume,
+                names.join(","),
+                snapshots.join(","),
+                target,
+                task.run().map(|run| run.schedule_id),
+                first.tenant,
+                self.at,
+            ),
+        )
+        .await
     }
 }

@@ -1,11 +1,10 @@
 //! CA rotation: a new certificate authority replaces the previous one.
 
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::ca::{self, CaRotation, StoredCa};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::{api_token, sql};
+use crate::db::query;
+use crate::outcome::{Kind, Object, Outcome};
+use crate::{api_token, load, sql};
 
 impl Apply<'_> {
     /// Checks that the rotation starts from the current CA, and that no other rotation is unfinished.
@@ -18,7 +17,7 @@ impl Apply<'_> {
             _ => return Ok(()),
         };
         let (object, state) = (self.cluster().await?, state.to_owned());
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state(state))
     }
 
     pub(super) async fn prepare_ca(&mut self, rotation: &CaRotation) -> ApplyResult {
@@ -27,11 +26,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_NEXT_CA)
-            .bind(&rotation.new)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::SET_NEXT_CA, (&rotation.new, self.index)).await?;
         Ok(Outcome::Changed)
     }
 
@@ -47,30 +42,23 @@ impl Apply<'_> {
             .await?
             .is_some_and(|next| next != rotation.new)
         {
-            let state =
-                "is switching to a different CA: another rotation was started after this request".to_owned();
-            return Err(Rejected::State { object, state }.into());
+            let state = "is switching to a different CA: another rotation was started after this request";
+            return Err(object.wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.execute(sql::DELETE_CAS).await?;
+        self.run(sql::DELETE_CAS, ()).await?;
         for (rank, certificate, cross_signed) in [
-            (0, &rotation.new, Some(&rotation.cross_signed)),
+            (0_u8, &rotation.new, Some(&rotation.cross_signed)),
             (1, &rotation.old, None),
         ] {
-            sqlx::query(sql::ADD_CA)
-                .bind(rank)
-                .bind(certificate)
-                .bind(cross_signed)
-                .bind(integer(self.index))
-                .execute(&mut *self.conn)
+            self.run(sql::ADD_CA, (rank, certificate, cross_signed, self.index))
                 .await?;
         }
         let message = "A new CA now issues certificates; the previous CA remains trusted until the rotation is \
              finished.";
-        self.event(Severity::Info, "authority-succeeded", &object, message)
-            .await?;
+        self.info("authority-succeeded", &object, message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -81,27 +69,19 @@ impl Apply<'_> {
         };
         if first.certificate != current {
             let object = self.cluster().await?;
-            let state = "has changed its CA since this request was prepared".to_owned();
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state("has changed its CA since this request was prepared"));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::DROP_PREVIOUS_CA)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        self.execute(sql::DROP_CROSS_SIGNED).await?;
+        self.run(sql::DROP_PREVIOUS_CA, self.index).await?;
+        self.run(sql::DROP_CROSS_SIGNED, ()).await?;
         // Keys revoked before the rotation only have certificates of the dropped CA. Keys revoked later may
         // have certificates of the new CA, and stay on the list.
-        sqlx::query(sql::TRIM_REVOKED)
-            .bind(integer(first.since))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::TRIM_REVOKED, first.since).await?;
         let object = self.cluster().await?;
         let message = "The previous CA is no longer trusted.";
-        self.event(Severity::Info, "authority-dropped", &object, message)
-            .await?;
+        self.info("authority-dropped", &object, message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -110,26 +90,23 @@ impl Apply<'_> {
     pub(super) async fn reset_cas_after_restore(&mut self, issuing: &str) -> ApplyResult<()> {
         let cas = ca::trusted_cas(self.conn).await?;
         if cas.first().is_some_and(|first| first.certificate != issuing) {
-            self.execute(sql::DELETE_CAS).await?;
+            self.run(sql::DELETE_CAS, ()).await?;
         }
         // The controllers that held the key of the prepared CA do not belong to the restored cluster.
-        self.execute(sql::DELETE_NEXT_CA).await
+        self.run(sql::DELETE_NEXT_CA, ()).await
     }
 
     pub(super) async fn renew_api_token(&mut self, id: &str, ca_fingerprint: &str) -> ApplyResult {
         let Some(token) = api_token::token_by_id(self.conn, id).await? else {
-            let object = Object::new(Kind::Token, id);
-            return Err(Rejected::NotFound { object }.into());
+            return Err(Object::new(Kind::Token, id).not_found());
         };
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let renewed = sqlx::query(sql::RENEW_API_TOKEN)
-            .bind(ca_fingerprint)
-            .bind(token.name)
-            .execute(&mut *self.conn)
+        let renewed = query(sql::RENEW_API_TOKEN, (ca_fingerprint, token.name))
+            .execute(self.conn)
             .await?;
-        Ok(if renewed.rows_affected() == 0 {
+        Ok(if renewed == 0 {
             Outcome::Unchanged
         } else {
             Outcome::Changed
@@ -140,10 +117,5 @@ impl Apply<'_> {
         let id = load::cluster_id(self.conn).await?;
         let id = id.map(|id| id.to_string()).unwrap_or_default();
         Ok(Object::new(Kind::Cluster, id))
-    }
-
-    async fn execute(&mut self, statement: &'static str) -> ApplyResult<()> {
-        sqlx::query(statement).execute(&mut *self.conn).await?;
-        Ok(())
     }
 }

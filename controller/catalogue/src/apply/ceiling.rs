@@ -2,10 +2,10 @@
 //! could change.
 
 use super::volume_settings::describe_limits;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::SetCeiling;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::{load, sql};
 
 impl Apply<'_> {
@@ -20,7 +20,7 @@ impl Apply<'_> {
             let publish = [sql::REVISE_CLASS_VOLUMES, sql::TOUCH_CLASS_USERS];
             (class.ceiling, class.revision, sql::SET_CLASS_CEILING, publish)
         } else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, args.expect, revision)?;
         if current == args.ceiling {
@@ -29,26 +29,17 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(store)
-            .bind(json(&args.ceiling)?)
-            .bind(integer(self.index))
-            .bind(&args.name)
-            .execute(&mut *self.conn)
+        self.run(store, (Json(&args.ceiling), self.index, &args.name))
             .await?;
         for statement in publish {
-            sqlx::query(statement)
-                .bind(integer(self.index))
-                .bind(&args.name)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(statement, (self.index, &args.name)).await?;
         }
         let message = if args.ceiling.is_limited() {
             format!("Each volume of {object} {}.", describe_limits(args.ceiling))
         } else {
             format!("The I/O ceiling of {object} was removed.")
         };
-        self.event(Severity::Info, "ceiling-changed", &object, &message)
-            .await?;
+        self.info("ceiling-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -2,13 +2,12 @@
 
 use stor_replication::ids::VolumeId;
 
-use super::recovery::ensure_verified;
-use super::replica::ensure_available;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::checksums::{ChecksumPhase, Damage, format_sectors};
 use crate::command::{ChecksumsObserved, LostSectorsObserved, SetChecksums};
-use crate::outcome::{Kind, Object, Outcome};
-use crate::query::integer;
+use crate::db::Json;
+use crate::outcome::Outcome;
 use crate::row::Volume;
 use crate::sql;
 
@@ -18,8 +17,7 @@ impl Apply<'_> {
         if volume.has_checksums() == args.enabled {
             return Ok(Outcome::Unchanged);
         }
-        ensure_verified(&volume)?;
-        ensure_available(&volume)?;
+        volume.ensure_may(Intent::Configure)?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
@@ -44,7 +42,7 @@ impl Apply<'_> {
 
     pub(super) async fn checksums_observed(&mut self, args: &ChecksumsObserved) -> ApplyResult {
         let volume = self.require_verified(args.volume).await?;
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         expect_revision(&object, Some(args.expect), volume.row.revision)?;
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -58,8 +56,7 @@ impl Apply<'_> {
         self.touch_replica_nodes(&volume).await?;
         if args.complete {
             let message = format!("All data of volume {} has checksums.", volume.name);
-            self.event(Severity::Info, "volume-converted", &object, &message)
-                .await?;
+            self.info("volume-converted", &object, &message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -69,13 +66,11 @@ impl Apply<'_> {
         id: VolumeId,
         phase: Option<ChecksumPhase>,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_CHECKSUMS)
-            .bind(phase.map(ChecksumPhase::word))
-            .bind(integer(self.index))
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::SET_CHECKSUMS,
+            (phase.map(ChecksumPhase::word), self.index, id),
+        )
+        .await
     }
 
     pub(super) async fn lost_sectors_observed(&mut self, args: &LostSectorsObserved) -> ApplyResult {
@@ -110,10 +105,7 @@ impl Apply<'_> {
         if damage == volume.damage {
             return Ok(());
         }
-        sqlx::query(sql::damage::SET_DAMAGE)
-            .bind(json(&damage)?)
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::damage::SET_DAMAGE, (Json(&damage), volume.row.volume))
             .await?;
         damage
             .lost
@@ -126,8 +118,7 @@ impl Apply<'_> {
             volume.name,
             format_sectors(damage.lost.len() as u64)
         );
-        let object = Object::new(Kind::Volume, &volume.name);
-        self.event(Severity::Warning, "sectors-lost", &object, &message)
-            .await
+        let object = volume.object();
+        self.warn("sectors-lost", &object, &message).await
     }
 }

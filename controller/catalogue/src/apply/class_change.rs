@@ -4,11 +4,11 @@
 //! The transport, the scrub interval, the timeouts and the locality are always read from the class, so they
 //! apply to all its volumes.
 
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::{ClassTimeouts, StoredClassSpec};
+use crate::db::Json;
 use crate::feature_version::{CLASS_TIMEOUTS, PLACEMENT_CONTROLS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::{load, sql};
 
 impl Apply<'_> {
@@ -18,7 +18,7 @@ impl Apply<'_> {
         self.require_sector_size_support(spec.sector_size, &object)?;
         self.require_timeout_support(spec.timeouts, &object)?;
         let Some(class) = load::class(self.conn, &spec.name).await? else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, class.revision)?;
         if class.spec == *spec {
@@ -28,35 +28,33 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         if !has_same_placement(&class.spec, spec) {
-            sqlx::query(sql::PIN_CLASS)
-                .bind(json(&class.spec)?)
-                .bind(&spec.name)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::PIN_CLASS, (Json(&class.spec), &spec.name)).await?;
         }
-        sqlx::query(sql::UPDATE_CLASS)
-            .bind(spec.replicas)
-            .bind(&spec.pool)
-            .bind(json(&spec.tags)?)
-            .bind(&spec.transport)
-            .bind(&spec.anti_affinity)
-            .bind(&spec.affinity)
-            .bind(spec.scrub_days)
-            .bind(spec.sector_size)
-            .bind(spec.checksums)
-            .bind(json(&spec.timeouts)?)
-            .bind(spec.locality)
-            .bind(integer(self.index))
-            .bind(&spec.name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_CLASS,
+            (
+                spec.replicas,
+                &spec.pool,
+                Json(&spec.tags),
+                &spec.transport,
+                &spec.anti_affinity,
+                &spec.affinity,
+                spec.scrub_days,
+                spec.sector_size,
+                spec.checksums,
+                Json(&spec.timeouts),
+                spec.locality,
+                self.index,
+                &spec.name,
+            ),
+        )
+        .await?;
         if spec.timeouts != class.spec.timeouts {
             self.publish_timeouts(&spec.name).await?;
         }
         let changes = spec.changes_from(&class.spec).join(", ");
         let message = format!("Class {} was changed: {changes}.", spec.name);
-        self.event(Severity::Info, "class-changed", &object, &message)
-            .await?;
+        self.info("class-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -72,11 +70,7 @@ impl Apply<'_> {
     /// Marks the volumes of a class as changed, so that their engines receive its new timeouts.
     pub(super) async fn publish_timeouts(&mut self, class: &str) -> ApplyResult<()> {
         for statement in [sql::REVISE_CLASS_VOLUMES, sql::TOUCH_CLASS_USERS] {
-            sqlx::query(statement)
-                .bind(integer(self.index))
-                .bind(class)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(statement, (self.index, class)).await?;
         }
         Ok(())
     }

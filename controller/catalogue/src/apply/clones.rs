@@ -7,12 +7,12 @@ use uuid::Uuid;
 
 use super::node::count;
 use super::snapshot::{MAX_SNAPSHOTS_PER_VOLUME, object};
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::command::{CloneSpec, NewSnapshot};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
-use crate::sql;
+use crate::{load, sql};
 
 impl Apply<'_> {
     pub(super) async fn clone_volume(
@@ -29,8 +29,7 @@ impl Apply<'_> {
                 return Ok(Outcome::Unchanged);
             }
             let difference = format!("it is not a clone of volume {}", volume.name);
-            let object = Object::new(Kind::Volume, &into.name);
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(Object::new(Kind::Volume, &into.name).exists(difference));
         }
         self.reject_foreign_annotation(&into.name).await?;
         let size = volume.row.size.max(into.size.unwrap_or(0));
@@ -52,33 +51,26 @@ impl Apply<'_> {
                 "it was not created for clone {}, or it was created with different settings",
                 into.name
             );
-            let object = object(&volume.name, &new.name);
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object(&volume.name, &new.name).exists(difference));
         }
         if snapshots.len() >= MAX_SNAPSHOTS_PER_VOLUME {
             let state = format!(
                 "has reached the limit of {}",
                 count(snapshots.len() as u64, "snapshot")
             );
-            let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Rejected::State { object, state }.into());
+            return Err(volume.object().wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
         self.insert_snapshot(group, new, &volume).await?;
-        sqlx::query(sql::SET_CLONE)
-            .bind(json(into)?)
-            .bind(new.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::SET_CLONE, (Json(into), new.id)).await?;
         let message = format!(
             "Volume {} is being cloned from volume {}.",
             into.name, volume.name
         );
         let object = Object::new(Kind::Volume, &into.name);
-        self.event(Severity::Info, "volume-cloning", &object, &message)
-            .await?;
+        self.info("volume-cloning", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -92,16 +84,8 @@ impl Apply<'_> {
         if snapshot.clone.as_ref().is_none_or(|spec| spec.id != created) {
             return Ok(());
         }
-        sqlx::query(sql::SET_CLONE_CREATED)
-            .bind(snapshot.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::SET_CLONE_OF)
-            .bind(snapshot.volume.to_string())
-            .bind(created.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_CLONE_CREATED, snapshot.id).await?;
+        self.run(sql::SET_CLONE_OF, (snapshot.volume, created)).await
     }
 
     pub(super) async fn fail_clone(&mut self, id: SnapshotId, reason: &str) -> ApplyResult {
@@ -122,9 +106,8 @@ impl Apply<'_> {
             "Volume {name} could not be cloned from volume {}: {reason}.",
             snapshot.volume_name
         );
-        let object = object(&snapshot.volume_name, &snapshot.name);
-        self.event(Severity::Warning, "volume-not-cloned", &object, &message)
-            .await?;
+        let object = snapshot.object();
+        self.warn("volume-not-cloned", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -1,11 +1,10 @@
 //! Cordoning of nodes. A cordoned node gets no new replicas. Its replicas stay and may grow, and it can still
 //! attach volumes.
 
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision, stale_placement};
 use crate::command::{NodeKind, Placement};
 use crate::feature_version::PLACEMENT_CONTROLS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::{load, sql};
 
 impl Apply<'_> {
@@ -23,17 +22,13 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         if cordoned && node.kind == NodeKind::Diskless {
-            let state = "is diskless and never gets replicas; only a storage node can be cordoned".into();
-            return Err(Rejected::State { object, state }.into());
+            let state = "is diskless and never gets replicas; only a storage node can be cordoned";
+            return Err(object.wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_NODE_CORDONED)
-            .bind(cordoned)
-            .bind(integer(self.index))
-            .bind(name)
-            .execute(&mut *self.conn)
+        self.run(sql::SET_NODE_CORDONED, (cordoned, self.index, name))
             .await?;
         let (kind, message) = if cordoned {
             (
@@ -43,7 +38,7 @@ impl Apply<'_> {
         } else {
             ("node-uncordoned", format!("Node {name} was uncordoned."))
         };
-        self.event(Severity::Info, kind, &object, &message).await?;
+        self.info(kind, &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -52,8 +47,7 @@ impl Apply<'_> {
         self.check_placement(size, placement).await?;
         let node = load::node(self.conn, &placement.node).await?;
         if node.is_some_and(|node| node.cordoned) {
-            let reason = format!("node {} was cordoned", placement.node);
-            return Err(Rejected::PlacementStale { reason }.into());
+            return Err(stale_placement(format!("node {} was cordoned", placement.node)));
         }
         Ok(())
     }

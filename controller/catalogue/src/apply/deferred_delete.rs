@@ -2,33 +2,17 @@
 //! attached. Its replicas remain, so that the snapshot replicas stored with them survive node failures and
 //! drains. The leader deletes the volume after its last snapshot.
 
+use super::guards::DELETION_DEFERRED;
 use super::volume_delete::ensure_deletable;
-use super::{Apply, ApplyResult, Severity};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::row::{Volume, VolumePhase};
+use super::{Apply, ApplyResult};
+use crate::outcome::Outcome;
+use crate::row::VolumePhase;
 use crate::snapshot::{self, Snapshot, SnapshotFilter};
 use crate::sql;
 
-/// Describes the state of such a volume in rejections and events.
-const DELETION_DEFERRED: &str = "is marked for deletion and will be deleted with its last snapshot";
-
-/// Rejects an operation on a volume that is kept only for its snapshots.
-pub(super) fn ensure_not_deleted(volume: &Volume) -> ApplyResult<()> {
-    if !volume.deletion_deferred {
-        return Ok(());
-    }
-    let object = Object::new(Kind::Volume, &volume.name);
-    let state = DELETION_DEFERRED.to_owned();
-    Err(Rejected::State { object, state }.into())
-}
-
 impl Apply<'_> {
     pub(super) async fn defer_volume_deletion(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, object) = self.volume_to_change(name, None).await?;
         if volume.deletion_deferred || volume.phase == VolumePhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
@@ -40,15 +24,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::DEFER_VOLUME_DELETION)
-            .bind(integer(self.index))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::DEFER_VOLUME_DELETION, (self.index, volume.row.volume))
             .await?;
         self.release_scheduled_snapshots(&volume).await?;
         let message = format!("Volume {name} {DELETION_DEFERRED}.");
-        self.event(Severity::Info, "volume-retired", &object, &message)
-            .await?;
+        self.info("volume-retired", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -1,13 +1,13 @@
 //! Starting, advancing and aborting an engine rollout. Every step names the revision on which the leader based it,
 //! so a late or repeated step is rejected.
 
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::audit::stored_text;
 use crate::command::{ChangeEnd, NewRollout, RolloutStep};
+use crate::db::Json;
 use crate::engine_rollout::{self, ChangeState, Rollout, RolloutPhase};
 use crate::feature_version::ENGINE_ROLLOUTS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::{load, sql};
 
 impl Apply<'_> {
@@ -23,8 +23,7 @@ impl Apply<'_> {
             } else {
                 "is upgrading engines; wait for that, or undo all of it with `storctl engine rollback`"
             };
-            let state = state.to_owned();
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         if new.engines.is_empty() {
             return Ok(Outcome::Unchanged);
@@ -33,10 +32,7 @@ impl Apply<'_> {
             return Ok(Outcome::Created);
         }
         self.forget_engine_rollout().await?;
-        sqlx::query(sql::INSERT_ENGINE_CHANGES)
-            .bind(json(&new.engines)?)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::INSERT_ENGINE_CHANGES, Json(&new.engines)).await?;
         self.save_rollout(Rollout {
             id: self.index,
             revision: self.index,
@@ -58,7 +54,7 @@ impl Apply<'_> {
             ("engine-upgrade-started", "upgrade")
         };
         let message = format!("An engine {noun} has started. Engines: {}.", new.engines.len());
-        self.event(Severity::Info, kind, &object, &message).await?;
+        self.info(kind, &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -73,7 +69,7 @@ impl Apply<'_> {
         self.touch_changing_engines().await?;
         // A change without an outcome may still take effect, so it is rolled back too.
         for statement in [sql::DELETE_UNSTARTED_ENGINE_CHANGES, sql::RESET_ENGINE_CHANGES] {
-            sqlx::query(statement).execute(&mut *self.conn).await?;
+            self.run(statement, ()).await?;
         }
         (rollout.phase, rollout.reason) = (RolloutPhase::RollingBack, stored_text(reason));
         let message = format!(
@@ -81,8 +77,7 @@ impl Apply<'_> {
             rollout.reason
         );
         self.save_rollout(rollout).await?;
-        self.event(Severity::Warning, "engine-upgrade-aborted", &object, &message)
-            .await?;
+        self.warn("engine-upgrade-aborted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -94,8 +89,7 @@ impl Apply<'_> {
         match step {
             RolloutStep::Start(positions) => {
                 for position in positions {
-                    let start = sqlx::query(sql::START_ENGINE_CHANGE).bind(integer(self.index));
-                    start.bind(position).execute(&mut *self.conn).await?;
+                    self.run(sql::START_ENGINE_CHANGE, (self.index, position)).await?;
                 }
                 self.touch_changing_engines().await?;
             }
@@ -116,7 +110,7 @@ impl Apply<'_> {
     /// Deletes the last rollout. A restored catalogue must not continue one, because the engines have changed since.
     pub(super) async fn forget_engine_rollout(&mut self) -> ApplyResult<()> {
         for statement in [sql::DELETE_ENGINE_ROLLOUT, sql::DELETE_ENGINE_CHANGES] {
-            sqlx::query(statement).execute(&mut *self.conn).await?;
+            self.run(statement, ()).await?;
         }
         Ok(())
     }
@@ -127,14 +121,11 @@ impl Apply<'_> {
             ChangeEnd::Skipped(reason) => ("skipped", 0, reason.as_str()),
             ChangeEnd::Failed(reason) => ("failed", 0, reason.as_str()),
         };
-        sqlx::query(sql::END_ENGINE_CHANGE)
-            .bind(state)
-            .bind(integer(epoch))
-            .bind(stored_text(reason))
-            .bind(position)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::END_ENGINE_CHANGE,
+            (state, epoch, stored_text(reason), position),
+        )
+        .await
     }
 
     async fn finish_rollout(&mut self, object: &Object, rollout: &mut Rollout) -> ApplyResult<()> {
@@ -156,8 +147,7 @@ impl Apply<'_> {
             rollout.phase = RolloutPhase::Upgraded;
             let left_out = count(ChangeState::Skipped) as u64 + rollout.settings.left_out_count;
             let message = format!("The engine upgrade has finished: {done} upgraded, {left_out} left out.");
-            self.event(Severity::Info, "engine-upgrade-finished", object, &message)
-                .await
+            self.info("engine-upgrade-finished", object, &message).await
         }
     }
 
@@ -173,8 +163,8 @@ impl Apply<'_> {
     async fn require_rollout(&mut self, expect: Option<u64>) -> ApplyResult<(Object, Rollout)> {
         let (object, rollout) = self.running_rollout().await?;
         let Some(rollout) = rollout else {
-            let state = "has just finished its engine upgrade or rollback; repeat the request".to_owned();
-            return Err(Rejected::State { object, state }.into());
+            let state = "has just finished its engine upgrade or rollback; repeat the request";
+            return Err(object.wrong_state(state));
         };
         expect_revision(&object, expect, rollout.revision)?;
         Ok((object, rollout))
@@ -182,14 +172,10 @@ impl Apply<'_> {
 
     async fn save_rollout(&mut self, mut rollout: Rollout) -> ApplyResult<()> {
         rollout.revision = self.index;
-        let save = sqlx::query(sql::SET_ENGINE_ROLLOUT).bind(json(&rollout)?);
-        save.execute(&mut *self.conn).await?;
-        Ok(())
+        self.run(sql::SET_ENGINE_ROLLOUT, Json(&rollout)).await
     }
 
     async fn touch_changing_engines(&mut self) -> ApplyResult<()> {
-        let touch = sqlx::query(sql::TOUCH_CHANGING_ENGINES).bind(integer(self.index));
-        touch.execute(&mut *self.conn).await?;
-        Ok(())
+        self.run(sql::TOUCH_CHANGING_ENGINES, self.index).await
     }
 }

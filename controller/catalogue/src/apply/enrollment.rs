@@ -1,10 +1,10 @@
 //! Join tokens, and the enrollment of nodes and controllers.
 
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::command::{NewToken, NodeKind, StoredNodeSpec};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::sql;
+use crate::db::query;
+use crate::outcome::{Kind, Object, Outcome};
+use crate::{load, sql};
 
 /// Maximum number of valid join tokens for one name. At the limit, the token that expires first is removed.
 const MAX_TOKENS_PER_NAME: u32 = 4;
@@ -22,33 +22,28 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::DROP_OLD_TOKENS)
-            .bind(self.at)
-            .execute(&mut *self.conn)
+        self.run(sql::DROP_OLD_TOKENS, self.at).await?;
+        self.run(sql::TRIM_TOKENS, (&new.role, &new.name, MAX_TOKENS_PER_NAME - 1))
             .await?;
-        sqlx::query(sql::TRIM_TOKENS)
-            .bind(&new.role)
-            .bind(&new.name)
-            .bind(MAX_TOKENS_PER_NAME - 1)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::ADD_TOKEN)
-            .bind(&new.id)
-            .bind(&new.secret)
-            .bind(&new.role)
-            .bind(&new.name)
-            .bind(&new.expires)
-            .bind(&new.tenant)
-            .bind(&new.ca_fingerprint)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::ADD_TOKEN,
+            (
+                &new.id,
+                &new.secret,
+                &new.role,
+                &new.name,
+                &new.expires,
+                &new.tenant,
+                &new.ca_fingerprint,
+            ),
+        )
+        .await?;
         let object = Object::new(kind(&new.role), &new.name);
         let message = format!(
             "A join token for {object} was created; it is valid until {}.",
             new.expires
         );
-        self.event(Severity::Info, "join-token-made", &object, &message)
-            .await?;
+        self.info("join-token-made", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -58,25 +53,24 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::DELETE_TENANT_JOIN_TOKENS)
-            .bind(tenant)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::ADD_TOKEN)
-            .bind(&new.id)
-            .bind(&new.secret)
-            .bind(&new.role)
-            .bind("")
-            .bind(&new.expires)
-            .bind(&new.tenant)
-            .bind(&new.ca_fingerprint)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_TENANT_JOIN_TOKENS, tenant).await?;
+        self.run(
+            sql::ADD_TOKEN,
+            (
+                &new.id,
+                &new.secret,
+                &new.role,
+                "",
+                &new.expires,
+                &new.tenant,
+                &new.ca_fingerprint,
+            ),
+        )
+        .await?;
         let object = Object::new(Kind::Tenant, tenant);
         let message =
             "A join token for the tenant's diskless nodes was created; the previous token is revoked.";
-        self.event(Severity::Info, "join-token-made", &object, message)
-            .await?;
+        self.info("join-token-made", &object, message).await?;
         Ok(Outcome::Created)
     }
 
@@ -85,8 +79,8 @@ impl Apply<'_> {
     async fn join_tenant(&mut self, tenant: &str, (role, name): (&str, &str), key: &str) -> ApplyResult {
         let object = Object::new(kind(role), name);
         if role != "node" {
-            let state = "cannot join with a tenant's join token, which is only for diskless nodes".to_owned();
-            return Err(Rejected::State { object, state }.into());
+            let state = "cannot join with a tenant's join token, which is only for diskless nodes";
+            return Err(object.wrong_state(state));
         }
         let existing = load::node(self.conn, name).await?;
         if let Some(node) = &existing
@@ -95,7 +89,7 @@ impl Apply<'_> {
             let difference = format!(
                 "it is not a diskless node of tenant {tenant}; choose a different name for the new node"
             );
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(difference));
         }
         if load::identity_key(self.conn, role, name).await?.as_deref() == Some(key) {
             return Ok(Outcome::Unchanged);
@@ -108,7 +102,7 @@ impl Apply<'_> {
             if self.require_tenant(tenant).await?.nodes >= MAX_TENANT_NODES {
                 let state =
                     format!("cannot join: tenant {tenant} has reached the limit of {MAX_TENANT_NODES} nodes");
-                return Err(Rejected::State { object, state }.into());
+                return Err(object.wrong_state(state));
             }
             let spec = StoredNodeSpec {
                 name: name.to_owned(),
@@ -122,7 +116,7 @@ impl Apply<'_> {
         }
         self.set_identity(role, name, key).await?;
         let message = format!("The {object} of tenant {tenant} joined the cluster.");
-        self.event(Severity::Info, "joined", &object, &message).await?;
+        self.info("joined", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -140,7 +134,7 @@ impl Apply<'_> {
         let found = load::join_token(self.conn, token).await?;
         let found = found.filter(|stored| stored.secret == secret);
         let Some(found) = found else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         if let Some(tenant) = found
             .tenant
@@ -159,7 +153,7 @@ impl Apply<'_> {
             None
         };
         if let Some(state) = state {
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         let node = if role == "node" {
             Some(self.require_node(name).await?)
@@ -175,15 +169,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::USE_TOKEN)
-            .bind(key)
-            .bind(token)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::USE_TOKEN, (key, token)).await?;
         self.set_identity(role, name, key).await?;
         let object = Object::new(kind(role), name);
         let message = format!("The {object} joined the cluster.");
-        self.event(Severity::Info, "joined", &object, &message).await?;
+        self.info("joined", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -196,8 +186,7 @@ impl Apply<'_> {
         match load::identity_key(self.conn, role, name).await? {
             Some(known) if known == key => return Ok(Outcome::Unchanged),
             Some(_) => {
-                let state = "has already joined with a different key".to_owned();
-                return Err(Rejected::State { object, state }.into());
+                return Err(object.wrong_state("has already joined with a different key"));
             }
             None => {}
         }
@@ -210,18 +199,8 @@ impl Apply<'_> {
 
     async fn set_identity(&mut self, role: &str, name: &str, key: &str) -> ApplyResult<()> {
         self.revoke_identity(role, name).await?;
-        sqlx::query(sql::RESTORE_KEY)
-            .bind(key)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::SET_IDENTITY)
-            .bind(role)
-            .bind(name)
-            .bind(key)
-            .bind(self.at)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::RESTORE_KEY, key).await?;
+        self.run(sql::SET_IDENTITY, (role, name, key, self.at)).await
     }
 
     /// Revokes the key that a node last joined with, for all connections including those between nodes.
@@ -243,12 +222,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let deleted = sqlx::query(sql::DELETE_TOKENS)
-            .bind(role)
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(if deleted.rows_affected() == 0 {
+        let deleted = query(sql::DELETE_TOKENS, (role, name)).execute(self.conn).await?;
+        Ok(if deleted == 0 {
             Outcome::Unchanged
         } else {
             Outcome::Changed
@@ -259,11 +234,7 @@ impl Apply<'_> {
     pub(super) async fn remove_identity(&mut self, role: &str, name: &str) -> ApplyResult<()> {
         self.revoke_identity(role, name).await?;
         for statement in [sql::DELETE_IDENTITY, sql::DELETE_TOKENS] {
-            sqlx::query(statement)
-                .bind(role)
-                .bind(name)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(statement, (role, name)).await?;
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-use super::snapshot::object;
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::checksums::Loss;
 use crate::command::StartScrub;
+use crate::db::Json;
 use crate::feature_version::{CHECKSUMS, VERDICTS};
 use crate::scrub::Scrub;
 use crate::snapshot::Snapshot;
@@ -40,10 +40,7 @@ impl Apply<'_> {
         if count == 0 || self.feature_version < CHECKSUMS {
             return Ok(());
         }
-        sqlx::query(sql::damage::SET_SNAPSHOT_MISMATCHES)
-            .bind(count)
-            .bind(snapshot.id.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::damage::SET_SNAPSHOT_MISMATCHES, (count, snapshot.id))
             .await?;
         let snapshot = Snapshot {
             mismatches: Some(count),
@@ -57,12 +54,8 @@ impl Apply<'_> {
         snapshot: &Snapshot,
         offsets: &[&u64],
     ) -> ApplyResult<()> {
-        sqlx::query(sql::damage::SET_INHERITED_LOSS)
-            .bind(json(&offsets)?)
-            .bind(snapshot.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::damage::SET_INHERITED_LOSS, (Json(&offsets), snapshot.id))
+            .await
     }
 
     /// Has a volume scrubbed that gets its data from a suspect snapshot, or whose known damage that data replaces. `loss`
@@ -116,8 +109,7 @@ impl Apply<'_> {
             return Ok(());
         };
         let message = format!("Snapshot {}{role} was {mismatches}.", snapshot.full_name());
-        let object = object(&snapshot.volume_name, &snapshot.name);
-        self.event(Severity::Warning, "mismatch-inherited", &object, &message)
-            .await
+        let object = snapshot.object();
+        self.warn("mismatch-inherited", &object, &message).await
     }
 }

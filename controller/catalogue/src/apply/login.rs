@@ -2,11 +2,11 @@
 
 use stor_api::objects::OidcSettings;
 
-use super::{Apply, ApplyResult, json};
+use super::{Apply, ApplyResult};
 use crate::api_token;
+use crate::db::Json;
 use crate::login::{self, Session};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::sql::logins as sql;
 
 /// Maximum number of sessions, in all and of one user or token. A new one ends the oldest.
@@ -27,30 +27,17 @@ impl Apply<'_> {
         let is_taken = login::session(self.conn, &new.id).await?.is_some()
             || api_token::token_by_id(self.conn, &new.id).await?.is_some();
         if !has_basis || is_taken {
-            let state = "was not opened, because the access has changed meanwhile; log in again".to_owned();
-            return Err(Rejected::State {
-                object: Object::new(Kind::Session, &new.id),
-                state,
-            }
-            .into());
+            let state = "was not opened, because the access has changed meanwhile; log in again";
+            return Err(Object::new(Kind::Session, &new.id).wrong_state(state));
         }
         if let Some(tenant) = &new.tenant {
             self.require_tenant(tenant).await?;
         }
         if !self.dry_run {
             for (actor, limit) in [(Some(&new.actor), MAX_SESSIONS_PER_ACTOR), (None, MAX_SESSIONS)] {
-                sqlx::query(sql::TRIM_SESSIONS)
-                    .bind(self.at)
-                    .bind(actor)
-                    .bind(limit - 1)
-                    .execute(&mut *self.conn)
-                    .await?;
+                self.run(sql::TRIM_SESSIONS, (self.at, actor, limit - 1)).await?;
             }
-            sqlx::query(sql::INSERT_SESSION)
-                .bind(&new.id)
-                .bind(json(new)?)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::INSERT_SESSION, (&new.id, Json(new))).await?;
         }
         Ok(Outcome::Created)
     }
@@ -67,17 +54,11 @@ impl Apply<'_> {
                 .map_or(one.id == id, |user| is_of(one, user))
         });
         if found.is_empty() {
-            return Err(Rejected::NotFound {
-                object: Object::new(Kind::Session, id),
-            }
-            .into());
+            return Err(Object::new(Kind::Session, id).not_found());
         }
         if !self.dry_run {
             for one in found {
-                sqlx::query(sql::DELETE_SESSION)
-                    .bind(one.id)
-                    .execute(&mut *self.conn)
-                    .await?;
+                self.run(sql::DELETE_SESSION, one.id).await?;
             }
         }
         Ok(Outcome::Changed)
@@ -95,9 +76,7 @@ impl Apply<'_> {
         }
         if !self.dry_run {
             self.store_oidc(settings).await?;
-            sqlx::query(sql::DELETE_USER_SESSIONS)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_USER_SESSIONS, ()).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -114,13 +93,9 @@ impl Apply<'_> {
     }
 
     async fn store_oidc(&mut self, settings: Option<&OidcSettings>) -> ApplyResult<()> {
-        let query = match settings {
-            Some(new) => sqlx::query(sql::SET_OIDC)
-                .bind(json(new)?)
-                .bind(integer(self.index)),
-            None => sqlx::query(sql::DELETE_OIDC),
-        };
-        query.execute(&mut *self.conn).await?;
-        Ok(())
+        match settings {
+            Some(new) => self.run(sql::SET_OIDC, (Json(new), self.index)).await,
+            None => self.run(sql::DELETE_OIDC, ()).await,
+        }
     }
 }

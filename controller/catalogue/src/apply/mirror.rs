@@ -4,12 +4,12 @@ use stor_backup::Description;
 use stor_backup::lineage::{Alias, Group};
 use stor_replication::ids::VolumeId;
 
-use super::restore_in_place::wrong_state;
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult, Severity};
 use crate::command::CreateMirror;
+use crate::db::{Json, query};
 use crate::load::{self, VolumeFilter};
 use crate::mirror::{self, MAX_MIRRORS, Mirror};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
 use crate::sql::mirrors as sql;
@@ -32,7 +32,7 @@ impl Apply<'_> {
                     "is this cluster's copy of {source}; create the mirror in another cluster, or run `storctl mirror rejoin {}`",
                     volume.name
                 );
-                return Err(wrong_state(&volume, state));
+                return Err(volume.object().wrong_state(state));
             };
             if max_age.is_none() || mirror.max_age == *max_age {
                 return Ok(Outcome::Unchanged);
@@ -45,18 +45,13 @@ impl Apply<'_> {
         }
         let object = Object::new(Kind::Volume, &new.name);
         if load::volume_named(self.conn, &new.name).await?.is_some() {
-            let difference = format!("it is no standby of {source}");
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(format!("it is no standby of {source}")));
         }
         // A node would delete the new replicas in place of the old ones.
-        if sqlx::query_scalar(sql::HAS_REMAINS)
-            .bind(new.id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?
-        {
+        if query(sql::HAS_REMAINS, new.id).value(self.conn).await? {
             let state =
                 format!("cannot be created until all nodes have removed the deleted copy of {source}");
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         self.require_mirror_slots(&new.name, 1).await?;
         self.create_volume(new).await?;
@@ -88,10 +83,7 @@ impl Apply<'_> {
     }
 
     pub(super) async fn count_mirrors(&mut self, remote: Option<&str>) -> ApplyResult<u64> {
-        Ok(sqlx::query_scalar(sql::COUNT_MIRRORS)
-            .bind(remote)
-            .fetch_one(&mut *self.conn)
-            .await?)
+        Ok(query(sql::COUNT_MIRRORS, remote).value(self.conn).await?)
     }
 
     pub(super) async fn require_mirror_slots(&mut self, name: &str, added: u64) -> ApplyResult<()> {
@@ -99,28 +91,19 @@ impl Apply<'_> {
             return Ok(());
         }
         let state = format!("cannot be created: a cluster has at most {MAX_MIRRORS} mirrors");
-        Err(Rejected::State {
-            object: Object::new(Kind::Mirror, name),
-            state,
-        }
-        .into())
+        Err(Object::new(Kind::Mirror, name).wrong_state(state))
     }
 
     pub(super) async fn delete_mirror(&mut self, name: &str) -> ApplyResult {
-        let missing = || Rejected::NotFound {
-            object: Object::new(Kind::Mirror, name),
-        };
+        let missing = || Object::new(Kind::Mirror, name).not_found();
         let volume = self.volume_named(name).await?.ok_or_else(missing)?;
         let found = mirror::of(self.conn, volume.row.volume).await?;
         let mut mirror = found.filter(|one| !one.is_deleted).ok_or_else(missing)?;
         // The final backup promises that the volume is not written again.
         if mirror.is_demoting() || mirror.handover().is_some() {
-            return Err(wrong_state(
-                &volume,
-                format!(
-                    "was demoted, and has no primary; run `storctl mirror promote {name}` in one cluster first"
-                ),
-            ));
+            return Err(volume.object().wrong_state(format!(
+                "was demoted, and has no primary; run `storctl mirror promote {name}` in one cluster first"
+            )));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -184,13 +167,16 @@ impl Apply<'_> {
             }
         }
         mirror.revision = self.index;
-        sqlx::query(sql::SET_MIRROR)
-            .bind(mirror.volume.to_string())
-            .bind(json(&mirror)?)
-            .bind((!mirror.is_deleted).then_some(&mirror.remote))
-            .bind(mirror.is_standby())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_MIRROR,
+            (
+                mirror.volume,
+                Json(&mirror),
+                (!mirror.is_deleted).then_some(&mirror.remote),
+                mirror.is_standby(),
+            ),
+        )
+        .await?;
         for id in mirror.obsolete {
             self.delete_snapshot_if_unused(id).await?;
         }

@@ -7,15 +7,14 @@ use stor_backup::{Description, Record};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::replica::ensure_available;
-use super::restore_in_place::wrong_state;
+use super::guards::Intent;
 use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::backup::Job;
 use crate::command::{AdvanceMirrors, JobResult, MirrorStep};
 use crate::feature_version::VERDICTS;
 use crate::load;
 use crate::mirror::{self, Mirror, Point};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{RestoreState, Volume};
 use crate::snapshot::{self, SnapshotPhase};
 
@@ -26,7 +25,7 @@ impl Apply<'_> {
             let volume = self.require_verified(*id).await?;
             let object = Object::new(Kind::Mirror, &volume.name);
             let Some(mirror) = mirror::of(self.conn, *id).await? else {
-                return Err(Rejected::NotFound { object }.into());
+                return Err(object.not_found());
             };
             expect_revision(&object, Some(*expect), mirror.revision)?;
             self.check_step(&mirror, &volume, &request.step).await?;
@@ -44,10 +43,11 @@ impl Apply<'_> {
     async fn check_step(&mut self, mirror: &Mirror, volume: &Volume, step: &MirrorStep) -> ApplyResult<()> {
         let is_current = match (step, &mirror.staged) {
             (MirrorStep::Announce(_), _) => {
-                ensure_available(volume)?;
+                volume.ensure_may(Intent::AnnounceRole)?;
                 volume.restore.is_none() || mirror.lineage.is_aside
             }
             (MirrorStep::Update(update), _) => {
+                volume.ensure_may(Intent::UpdateStandby)?;
                 self.check_overwrite(volume, update).await?;
                 volume.restore.is_none() || update.base.is_none()
             }
@@ -64,7 +64,9 @@ impl Apply<'_> {
         if is_current {
             Ok(())
         } else {
-            Err(wrong_state(volume, "has changed since the step was planned"))
+            Err(volume
+                .object()
+                .wrong_state("has changed since the step was planned"))
         }
     }
 

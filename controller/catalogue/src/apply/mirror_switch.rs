@@ -4,28 +4,26 @@ use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_backup::lineage::{Group, MAX_PROMOTIONS, Marker, Promotion};
 use uuid::Uuid;
 
-use super::replica::ensure_available;
-use super::restore_in_place::{ensure_consistent, ensure_idle, ensure_not_restoring, wrong_state};
-use super::{Apply, ApplyError, ApplyResult, Severity};
+use super::guards::Intent;
+use super::{Apply, ApplyError, ApplyResult, Severity, stale_placement};
 use crate::command::{StoredScheduleSpec, Switch, SwitchMirrors, SwitchedVolume, Target};
 use crate::mirror::{self, Mirror};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{RestoreState, Volume};
 use crate::snapshot::MAX_GROUP_SIZE;
 use crate::{load, schedule};
 
 /// Returns whether the switch changes the mirror, or rejects it.
 fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume) -> ApplyResult<bool> {
-    let refuse = |state: &str| Err(wrong_state(volume, state));
+    let refuse = |state: &str| Err(volume.object().wrong_state(state));
+    let allow = |intent| volume.ensure_may(intent).map(|()| true);
     let (has_conflict, is_aside) = (mirror.findings.conflict.is_some(), mirror.lineage.is_aside);
     match switch {
         Switch::Rejoin if mirror.lineage.marker == Some(Marker::Abandoned) => Ok(false),
         Switch::Rejoin if mirror.follows() => Ok(has_conflict && mirror.followed().is_some()),
         Switch::Rejoin if mirror.is_standby() => Ok(true),
-        Switch::Rejoin if is_aside => ensure_idle(volume)
-            .and(ensure_not_restoring(volume))
-            .map(|()| true),
-        Switch::Force if is_aside && mirror.is_deleted => ensure_consistent(volume).map(|()| true),
+        Switch::Rejoin if is_aside => allow(Intent::RejoinAside),
+        Switch::Force if is_aside && mirror.is_deleted => allow(Intent::PromoteAside),
         _ if is_aside => refuse(
             "may have been written without a promotion; run `storctl mirror rejoin`, or keep its present content \
              with `storctl mirror delete` and `storctl mirror promote --force`",
@@ -37,9 +35,7 @@ fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume) -> ApplyResult<bool>
             Ok(mirror.wants_promotion
                 || matches!(marker, Some(Marker::Demoted { successor: old }) if old != successor))
         }
-        Switch::Demote(_) | Switch::Rejoin => {
-            ensure_idle(volume).and(ensure_consistent(volume)).map(|()| true)
-        }
+        Switch::Demote(_) | Switch::Rejoin => allow(Intent::Demote),
         Switch::Promote if mirror.is_primary => Ok(false),
         Switch::Promote if mirror.follows() => Ok(!mirror.wants_promotion),
         Switch::Promote => refuse("is still making its final backup; wait, or promote it with --force"),
@@ -48,7 +44,7 @@ fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume) -> ApplyResult<bool>
         Switch::Force if mirror.follows() && mirror.applied.is_none() => {
             refuse("has not applied a complete backup yet; wait, or promote the other volumes by name")
         }
-        Switch::Force => ensure_available(volume).map(|()| true),
+        Switch::Force => allow(Intent::ForcePromotion),
     }
 }
 
@@ -64,10 +60,7 @@ impl Apply<'_> {
                 if matches!(request.switch, Switch::Promote | Switch::Force)
                     && existing.as_ref().is_none_or(|one| one.is_primary)
                 {
-                    return Err(Rejected::NotFound {
-                        object: Object::new(Kind::Mirror, &entry.name),
-                    }
-                    .into());
+                    return Err(Object::new(Kind::Mirror, &entry.name).not_found());
                 }
                 added += 1;
                 self.require_mirror_slots(&entry.name, added).await?;
@@ -170,10 +163,7 @@ impl Apply<'_> {
             .as_ref()
             .filter(|one| one.snapshot == point.snapshot)
         else {
-            return Err(Rejected::PlacementStale {
-                reason: format!("standby {} was updated", volume.name),
-            }
-            .into());
+            return Err(stale_placement(format!("standby {} was updated", volume.name)));
         };
         let snapshot = self.require_snapshot(point.snapshot).await?;
         self.roll_back_to(volume, rollback, &snapshot).await?;

@@ -18,6 +18,7 @@ mod cordon;
 mod deferred_delete;
 mod engine_rollout;
 mod enrollment;
+mod guards;
 mod inherited_damage;
 mod last_backup;
 mod login;
@@ -73,9 +74,9 @@ use super::command::{Action, Command};
 use super::outcome::{Kind, Object, Outcome, Rejected, Reply};
 use super::row::Volume;
 use super::{MAX_EVENTS, sql};
+use crate::db::{Arguments, Query, query};
 use crate::feature_version::{NEWEST, SCHEDULE_CONTROLS};
 use crate::load;
-use crate::query::integer;
 
 /// Applies the command of log entry `index` inside the caller's transaction. An `Err` is a database error,
 /// and the caller must not commit.
@@ -170,6 +171,39 @@ impl From<sqlx::Error> for ApplyError {
     fn from(error: sqlx::Error) -> Self {
         Self::Database(error)
     }
+}
+
+/// The rejections of a command for this object; see [`Rejected`].
+impl Object {
+    fn not_found(&self) -> ApplyError {
+        let object = self.clone();
+        Rejected::NotFound { object }.into()
+    }
+
+    fn exists(&self, difference: impl Into<String>) -> ApplyError {
+        let (object, difference) = (self.clone(), difference.into());
+        Rejected::Exists { object, difference }.into()
+    }
+
+    fn in_use(&self, by: impl Into<String>) -> ApplyError {
+        let (object, by) = (self.clone(), by.into());
+        Rejected::InUse { object, by }.into()
+    }
+
+    fn wrong_state(&self, state: impl Into<String>) -> ApplyError {
+        let (object, state) = (self.clone(), state.into());
+        Rejected::State { object, state }.into()
+    }
+
+    fn over_quota(&self, reason: String) -> ApplyError {
+        let object = self.clone();
+        Rejected::Quota { object, reason }.into()
+    }
+}
+
+fn stale_placement(reason: impl Into<String>) -> ApplyError {
+    let reason = reason.into();
+    Rejected::PlacementStale { reason }.into()
 }
 
 type ApplyResult<T = Outcome> = Result<T, ApplyError>;
@@ -439,19 +473,10 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_CLUSTER)
-            .bind(id.to_string())
-            .bind(self.at)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::INSERT_CLUSTER, (id, self.at)).await?;
         let object = Object::new(Kind::Cluster, id.to_string());
-        self.event(
-            Severity::Info,
-            "cluster-created",
-            &object,
-            "The cluster was created.",
-        )
-        .await?;
+        self.info("cluster-created", &object, "The cluster was created.")
+            .await?;
         Ok(Outcome::Created)
     }
 
@@ -466,10 +491,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_FEATURE_VERSION)
-            .bind(to)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::SET_FEATURE_VERSION, to).await?;
         if self.feature_version < SCHEDULE_CONTROLS && to >= SCHEDULE_CONTROLS {
             self.seed_recent_backups().await?;
         }
@@ -477,8 +499,7 @@ impl Apply<'_> {
         if !load::nodes(self.conn).await?.is_empty() {
             let object = Object::new(Kind::Cluster, id.to_string());
             let message = "All controllers are upgraded; the features of the new version are enabled.";
-            self.event(Severity::Info, "upgrade-finished", &object, message)
-                .await?;
+            self.info("upgrade-finished", &object, message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -489,6 +510,24 @@ impl Apply<'_> {
             return Ok(());
         }
         Err(Rejected::until_upgraded(object.clone()).into())
+    }
+
+    /// Runs a statement that changes rows.
+    fn run(&mut self, statement: &'static str, arguments: impl Arguments) -> BoxFuture<'_, ApplyResult<()>> {
+        self.execute(query(statement, arguments))
+    }
+
+    /// The part of [`Self::run`] that is compiled only once.
+    fn execute(&mut self, query: Query) -> BoxFuture<'_, ApplyResult<()>> {
+        Box::pin(async move { Ok(query.execute(self.conn).await.map(drop)?) })
+    }
+
+    async fn info(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult<()> {
+        self.event(Severity::Info, kind, object, message).await
+    }
+
+    async fn warn(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult<()> {
+        self.event(Severity::Warning, kind, object, message).await
     }
 
     async fn event(
@@ -502,29 +541,23 @@ impl Apply<'_> {
             Severity::Info => "info",
             Severity::Warning => "warning",
         };
-        sqlx::query(sql::INSERT_EVENT)
-            .bind(self.at)
-            .bind(severity_name)
-            .bind(kind)
-            .bind(format!("{}/{}", object.kind.word(), object.name))
-            .bind(message)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::TRIM_EVENTS)
-            .bind(integer(MAX_EVENTS))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_EVENT,
+            (
+                self.at,
+                severity_name,
+                kind,
+                format!("{}/{}", object.kind.word(), object.name),
+                message,
+            ),
+        )
+        .await?;
+        self.run(sql::TRIM_EVENTS, MAX_EVENTS).await
     }
 
     /// Marks the desired state of a node as possibly changed.
     async fn touch(&mut self, node: &str) -> ApplyResult<()> {
-        sqlx::query(sql::TOUCH_NODE)
-            .bind(integer(self.index))
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::TOUCH_NODE, (self.index, node)).await
     }
 
     async fn touch_replica_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
@@ -537,9 +570,7 @@ impl Apply<'_> {
     async fn require_volume(&mut self, id: VolumeId) -> ApplyResult<Volume> {
         let found = load::volume(self.conn, id).await?;
         let found = found.filter(|volume| self.can_see(volume.spec.tenant.as_deref()));
-        Ok(found.ok_or_else(|| Rejected::NotFound {
-            object: Object::new(Kind::Volume, id.to_string()),
-        })?)
+        found.ok_or_else(|| Object::new(Kind::Volume, id.to_string()).not_found())
     }
 }
 
@@ -554,9 +585,4 @@ fn expect_revision(object: &Object, expect: Option<u64>, current: u64) -> ApplyR
         .into()),
         _ => Ok(()),
     }
-}
-
-/// Serializes a list or map. Callers pass no floats and only string keys, so this does not fail in practice.
-fn json<T: serde::Serialize>(value: &T) -> ApplyResult<String> {
-    serde_json::to_string(value).map_err(|error| ApplyError::Database(sqlx::Error::Encode(Box::new(error))))
 }

@@ -9,11 +9,10 @@ use stor_replication::volume_row::{Change, Rejection, VolumeRow, decide};
 
 use super::attachment::describe_mode;
 use super::view_change::view_rejected;
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyError, ApplyResult, Severity};
 use crate::command::{Attach, Purpose, SecondaryChange};
 use crate::mutations::Mutation;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{Attachment, Volume};
 use crate::sql;
 
@@ -61,31 +60,33 @@ impl Apply<'_> {
     }
 
     async fn add_secondary(&mut self, volume: &Volume, attach: &Attach) -> ApplyResult {
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         if volume.secondaries.len() + 1 >= MAX_ATTACHED_NODES {
             let state = format!("is already attached on {MAX_ATTACHED_NODES} nodes, which is the maximum");
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         self.check_node_volume_limit(attach).await?;
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::ADD_SECONDARY)
-            .bind(attach.volume.to_string())
-            .bind(&attach.node)
-            .bind(integer(self.index))
-            .bind(&attach.transport)
-            .bind(attach.read_only)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::ADD_SECONDARY,
+            (
+                attach.volume,
+                &attach.node,
+                self.index,
+                &attach.transport,
+                attach.read_only,
+            ),
+        )
+        .await?;
         self.touch(&attach.node).await?;
         let details = describe_mode(&attach.transport, attach.read_only);
         let message = format!(
             "Volume {} was also attached on node {} ({details}).",
             volume.name, attach.node
         );
-        self.event(Severity::Info, "volume-attached", &object, &message)
-            .await?;
+        self.info("volume-attached", &object, &message).await?;
         self.notify_attached_nodes(volume).await
     }
 
@@ -123,11 +124,7 @@ impl Apply<'_> {
             SecondaryChange::Detach { force: false } if attachment.detaching => Ok(Outcome::Unchanged),
             SecondaryChange::Detach { .. } if self.dry_run => Ok(Outcome::Changed),
             SecondaryChange::Detach { force: false } => {
-                sqlx::query(sql::MARK_SECONDARY_DETACHING)
-                    .bind(id.to_string())
-                    .bind(node)
-                    .execute(&mut *self.conn)
-                    .await?;
+                self.run(sql::MARK_SECONDARY_DETACHING, (id, node)).await?;
                 self.notify_attached_nodes(&volume).await
             }
             SecondaryChange::Detach { force: true } => {
@@ -167,15 +164,18 @@ impl Apply<'_> {
         volume: VolumeId,
         (node, attachment): (&str, &Attachment),
     ) -> ApplyResult<()> {
-        sqlx::query(sql::MARK_FENCED)
-            .bind(volume.to_string())
-            .bind(node)
-            .bind(integer(attachment.number))
-            .bind(&attachment.transport)
-            .bind(attachment.read_only)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::MARK_FENCED,
+            (
+                volume,
+                node,
+                attachment.number,
+                &attachment.transport,
+                attachment.read_only,
+                self.index,
+            ),
+        )
+        .await?;
         self.touch(node).await
     }
 
@@ -214,10 +214,9 @@ impl Apply<'_> {
         let row = self.store_row(volume, row).await?;
         self.remove_secondary(volume.row.volume, node).await?;
         self.set_attachment(volume.row.volume, attachment).await?;
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         let message = format!("Volume {} is now served by node {node}.", volume.name);
-        self.event(Severity::Info, "volume-handed-over", &object, &message)
-            .await?;
+        self.info("volume-handed-over", &object, &message).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
@@ -227,17 +226,19 @@ impl Apply<'_> {
         volume: VolumeId,
         attachment: &Attachment,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_ATTACHMENT)
-            .bind(volume.to_string())
-            .bind(&attachment.transport)
-            .bind(attachment.read_only)
-            .bind(attachment.purpose.word())
-            .bind(attachment.detaching)
-            .bind(attachment.shared)
-            .bind(integer(attachment.number))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::SET_ATTACHMENT,
+            (
+                volume,
+                &attachment.transport,
+                attachment.read_only,
+                attachment.purpose.word(),
+                attachment.detaching,
+                attachment.shared,
+                attachment.number,
+            ),
+        )
+        .await
     }
 
     /// Lists as fenced the nodes that lose the volume when another node attaches it under a new epoch. Their
@@ -289,18 +290,13 @@ impl Apply<'_> {
         node: &str,
         (severity, suffix): (Severity, &str),
     ) -> ApplyResult<()> {
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         let message = format!("Volume {} was detached from node {node}{suffix}.", volume.name);
         self.event(severity, "volume-detached", &object, &message).await
     }
 
     pub(super) async fn remove_secondary(&mut self, volume: VolumeId, node: &str) -> ApplyResult<()> {
-        sqlx::query(sql::DELETE_SECONDARY)
-            .bind(volume.to_string())
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::DELETE_SECONDARY, (volume, node)).await
     }
 
     /// Raises the volume's revision, so that every node that has it attached receives a new desired state.
@@ -315,23 +311,22 @@ impl Apply<'_> {
 }
 
 /// The rejection for a node whose previous attachment of the volume has not ended yet.
-pub(super) fn still_detaching(volume: &Volume, node: &str) -> Rejected {
-    Rejected::State {
-        object: Object::new(Kind::Volume, &volume.name),
-        state: format!("is being detached from node {node}; retry the attach when the detach has finished"),
-    }
+pub(super) fn still_detaching(volume: &Volume, node: &str) -> ApplyError {
+    volume.object().wrong_state(format!(
+        "is being detached from node {node}; retry the attach when the detach has finished"
+    ))
 }
 
 /// Handles a repeated attach on a node that is already a secondary.
 fn repeated_attach(volume: &Volume, node: &str, attachment: &Attachment, attach: &Attach) -> ApplyResult {
     if attachment.detaching {
-        return Err(still_detaching(volume, node).into());
+        return Err(still_detaching(volume, node));
     }
     match attachment.difference(attach) {
         None => Ok(Outcome::Unchanged),
         Some(difference) => {
             let object = Object::new(Kind::Attachment, format!("of volume {} on {node}", volume.name));
-            Err(Rejected::Exists { object, difference }.into())
+            Err(object.exists(difference))
         }
     }
 }

@@ -3,23 +3,20 @@
 use std::collections::BTreeMap;
 
 use super::tombstone::pending_cleanup;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::ca::MAX_EXPIRED_KEYS;
 use crate::command::{NodeKind, ReportedNodeInfo, StoredNodeSpec};
+use crate::db::{Json, query};
 use crate::feature_version::{FAULT_RECOVERY, NODE_EXPIRY};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Node;
-use crate::sql;
+use crate::{load, sql};
 
 impl Apply<'_> {
     pub(super) async fn require_node(&mut self, name: &str) -> ApplyResult<Node> {
         let found = load::node(self.conn, name).await?;
         let found = found.filter(|node| self.can_see(node.tenant.as_deref()));
-        Ok(found.ok_or_else(|| Rejected::NotFound {
-            object: Object::new(Kind::Node, name),
-        })?)
+        found.ok_or_else(|| Object::new(Kind::Node, name).not_found())
     }
 
     pub(super) async fn register_node(&mut self, spec: &StoredNodeSpec) -> ApplyResult {
@@ -27,7 +24,7 @@ impl Apply<'_> {
         if let Some(node) = load::node(self.conn, &spec.name).await? {
             return match difference(&node, spec) {
                 None => Ok(Outcome::Unchanged),
-                Some(difference) => Err(Rejected::Exists { object, difference }.into()),
+                Some(difference) => Err(object.exists(difference)),
             };
         }
         if let Some(tenant) = &spec.tenant {
@@ -35,25 +32,27 @@ impl Apply<'_> {
             if spec.kind == NodeKind::Storage {
                 let state =
                     format!("cannot belong to tenant {tenant}: storage nodes always belong to the cluster");
-                return Err(Rejected::State { object, state }.into());
+                return Err(object.wrong_state(state));
             }
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_NODE)
-            .bind(&spec.name)
-            .bind(&spec.address)
-            .bind(spec.kind.word())
-            .bind(json(&spec.properties)?)
-            .bind(integer(self.index))
-            .bind(integer(self.index))
-            .bind(&spec.tenant)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_NODE,
+            (
+                &spec.name,
+                &spec.address,
+                spec.kind.word(),
+                Json(&spec.properties),
+                self.index,
+                self.index,
+                &spec.tenant,
+            ),
+        )
+        .await?;
         let message = format!("Node {} was registered at {}.", spec.name, spec.address);
-        self.event(Severity::Info, "node-registered", &object, &message)
-            .await?;
+        self.info("node-registered", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -85,23 +84,16 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_NODE)
-            .bind(address)
-            .bind(json(&properties)?)
-            .bind(integer(self.index))
-            .bind(name)
-            .execute(&mut *self.conn)
+        self.run(sql::UPDATE_NODE, (address, Json(&properties), self.index, name))
             .await?;
         if properties != node.properties {
             let message = format!("Properties of node {name} were changed.");
-            self.event(Severity::Info, "node-changed", &object, &message)
-                .await?;
+            self.info("node-changed", &object, &message).await?;
         }
         if address != node.address {
             let old = &node.address;
             let message = format!("The address of node {name} was changed from {old} to {address}.");
-            self.event(Severity::Info, "node-changed", &object, &message)
-                .await?;
+            self.info("node-changed", &object, &message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -110,34 +102,20 @@ impl Apply<'_> {
         let node = self.require_node(name).await?;
         let object = Object::new(Kind::Node, name);
         expect_revision(&object, expect, node.revision)?;
-        let replicas: u64 = sqlx::query_scalar(sql::NODE_REPLICAS)
-            .bind(name)
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let replicas: u64 = query(sql::NODE_REPLICAS, name).value(self.conn).await?;
         if replicas > 0 {
-            return Err(Rejected::InUse {
-                object,
-                by: format!("it holds {}", count(replicas, "replica")),
-            }
-            .into());
+            return Err(object.in_use(format!("it holds {}", count(replicas, "replica"))));
         }
-        let pools: u64 = sqlx::query_scalar(sql::NODE_POOLS)
-            .bind(name)
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let pools: u64 = query(sql::NODE_POOLS, name).value(self.conn).await?;
         if pools > 0 && !force {
-            return Err(Rejected::InUse {
-                object,
-                by: format!("it has {}", count(pools, "pool")),
-            }
-            .into());
+            return Err(object.in_use(format!("it has {}", count(pools, "pool"))));
         }
         self.ensure_node_unused(name).await?;
         self.abandon_snapshot_replicas(&object, (name, None), force)
             .await?;
         let tombstones = self.tombstones_on(name, None).await?;
         if !tombstones.is_empty() && !force {
-            return Err(pending_cleanup(object, &tombstones));
+            return Err(pending_cleanup(&object, &tombstones));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -145,10 +123,9 @@ impl Apply<'_> {
         self.abandon_tombstones(&tombstones).await?;
         self.remove_identity("node", name).await?;
         for statement in [sql::DELETE_NODE_POOLS, sql::DELETE_NODE] {
-            sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
+            self.run(statement, name).await?;
         }
-        self.event(
-            Severity::Info,
+        self.info(
             "node-deleted",
             &object,
             &match pools {
@@ -162,18 +139,11 @@ impl Apply<'_> {
 
     async fn ensure_node_unused(&mut self, name: &str) -> ApplyResult<()> {
         self.ensure_in_no_target(name).await?;
-        let owned: Option<String> = sqlx::query_scalar(sql::NODE_OWNED)
-            .bind(name)
-            .fetch_optional(&mut *self.conn)
-            .await?;
+        let owned: Option<String> = query(sql::NODE_OWNED, name).optional_value(self.conn).await?;
         let Some(volume) = owned else {
             return Ok(());
         };
-        Err(Rejected::InUse {
-            object: Object::new(Kind::Node, name),
-            by: format!("volume {volume} is attached on it"),
-        }
-        .into())
+        Err(Object::new(Kind::Node, name).in_use(format!("volume {volume} is attached on it")))
     }
 
     /// Deletes an offline node. Its key is revoked until [`MAX_EXPIRED_KEYS`] later nodes have expired.
@@ -183,7 +153,7 @@ impl Apply<'_> {
         let node = self.require_node(name).await?;
         if !node.can_expire() || node.offline_since.as_deref() != Some(offline_since) {
             let state = format!("cannot rejoin, or has been connected since {offline_since}");
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         self.ensure_node_unused(name).await?;
         if self.dry_run {
@@ -191,22 +161,12 @@ impl Apply<'_> {
         }
         let key = load::identity_key(self.conn, "node", name).await?;
         self.remove_identity("node", name).await?;
-        sqlx::query(sql::MARK_KEY_EXPIRED)
-            .bind(key)
-            .execute(&mut *self.conn)
+        self.run(sql::MARK_KEY_EXPIRED, key).await?;
+        self.run(sql::TRIM_EXPIRED_KEYS, (&node.tenant, MAX_EXPIRED_KEYS))
             .await?;
-        sqlx::query(sql::TRIM_EXPIRED_KEYS)
-            .bind(&node.tenant)
-            .bind(MAX_EXPIRED_KEYS)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::DELETE_NODE)
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_NODE, name).await?;
         let message = format!("Node {name} was deleted, because it has been offline since {offline_since}.");
-        self.event(Severity::Info, "node-expired", &object, &message)
-            .await?;
+        self.info("node-expired", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -225,22 +185,21 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_NODE_INFO)
-            .bind(&info.data_address)
-            .bind(&info.version)
-            .bind(&info.boot_id)
-            .bind(json(&info.transports)?)
-            .bind(rejoins)
-            .bind(integer(self.index))
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_NODE_INFO,
+            (
+                &info.data_address,
+                &info.version,
+                &info.boot_id,
+                Json(&info.transports),
+                rejoins,
+                self.index,
+                name,
+            ),
+        )
+        .await?;
         if node.data_address != info.data_address {
-            sqlx::query(sql::TOUCH_OWNERS)
-                .bind(integer(self.index))
-                .bind(name)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::TOUCH_OWNERS, (self.index, name)).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -253,25 +212,18 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_NODE_ONLINE)
-            .bind(online)
-            .bind((!online).then_some(self.at))
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_NODE_ONLINE,
+            (online, (!online).then_some(self.at), name),
+        )
+        .await?;
         let object = Object::new(Kind::Node, name);
         if online {
-            self.event(
-                Severity::Info,
-                "node-online",
-                &object,
-                &format!("Node {name} is connected."),
-            )
-            .await?;
+            self.info("node-online", &object, &format!("Node {name} is connected."))
+                .await?;
         } else {
             let message = format!("Node {name} is offline.");
-            self.event(Severity::Warning, "node-offline", &object, &message)
-                .await?;
+            self.warn("node-offline", &object, &message).await?;
         }
         Ok(Outcome::Changed)
     }

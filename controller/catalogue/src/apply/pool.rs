@@ -4,13 +4,12 @@ use std::path::Path;
 
 use super::node::count;
 use super::tombstone::pending_cleanup;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::{Device, NodeKind, PoolKind, StoredClassSpec, StoredPoolSpec};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::db::{Json, query};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Pool;
-use crate::sql;
+use crate::{load, sql};
 
 pub(super) fn pool_object(name: &str, node: &str) -> Object {
     Object::new(Kind::Pool, format!("{name} on {node}"))
@@ -19,9 +18,7 @@ pub(super) fn pool_object(name: &str, node: &str) -> Object {
 impl Apply<'_> {
     pub(super) async fn require_pool(&mut self, name: &str, node: &str) -> ApplyResult<Pool> {
         let found = load::pool(self.conn, name, node).await?;
-        Ok(found.ok_or_else(|| Rejected::NotFound {
-            object: pool_object(name, node),
-        })?)
+        found.ok_or_else(|| pool_object(name, node).not_found())
     }
 
     pub(super) async fn create_pool(&mut self, spec: &StoredPoolSpec) -> ApplyResult {
@@ -29,34 +26,33 @@ impl Apply<'_> {
         let node = self.require_node(&spec.node).await?;
         if node.kind == NodeKind::Diskless {
             let object = Object::new(Kind::Node, &spec.node);
-            return Err(Rejected::State {
-                object,
-                state: "is diskless and cannot have pools".into(),
-            }
-            .into());
+            return Err(object.wrong_state("is diskless and cannot have pools"));
         }
         if let Some(pool) = load::pool(self.conn, &spec.name, &spec.node).await? {
             return match difference(&pool.spec, spec) {
                 None => Ok(Outcome::Unchanged),
-                Some(difference) => Err(Rejected::Exists { object, difference }.into()),
+                Some(difference) => Err(object.exists(difference)),
             };
         }
         self.ensure_storage_unused(spec).await?;
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_POOL)
-            .bind(&spec.name)
-            .bind(&spec.node)
-            .bind(spec.kind.word())
-            .bind(&spec.dir)
-            .bind(json(&spec.devices)?)
-            .bind(spec.adopt)
-            .bind(json(&spec.tags)?)
-            .bind(integer(spec.overprovision_milli))
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_POOL,
+            (
+                &spec.name,
+                &spec.node,
+                spec.kind.word(),
+                &spec.dir,
+                Json(&spec.devices),
+                spec.adopt,
+                Json(&spec.tags),
+                spec.overprovision_milli,
+                self.index,
+            ),
+        )
+        .await?;
         // The event is recorded later, when the node reports the pool as ready or the pool is deleted before
         // that.
         self.touch(&spec.node).await?;
@@ -65,21 +61,15 @@ impl Apply<'_> {
 
     /// Rejects storage that another pool of the node uses.
     pub(super) async fn ensure_storage_unused(&mut self, spec: &StoredPoolSpec) -> ApplyResult<()> {
-        let other: Option<String> = sqlx::query_scalar(sql::POOL_AT)
-            .bind(&spec.node)
-            .bind(&spec.dir)
-            .fetch_optional(&mut *self.conn)
+        let other: Option<String> = query(sql::POOL_AT, (&spec.node, &spec.dir))
+            .optional_value(self.conn)
             .await?;
         if let Some(other) = other.filter(|other| *other != spec.name) {
             let object = Object::new(Kind::Pool, format!("{other} on {}", spec.node));
-            return Err(Rejected::Exists {
-                object,
-                difference: match spec.kind {
-                    PoolKind::File => format!("it uses directory {}", spec.dir),
-                    PoolKind::LvmThin => format!("it uses thin pool {}", spec.dir),
-                },
-            }
-            .into());
+            return Err(object.exists(match spec.kind {
+                PoolKind::File => format!("it uses directory {}", spec.dir),
+                PoolKind::LvmThin => format!("it uses thin pool {}", spec.dir),
+            }));
         }
         self.ensure_devices_unused(spec).await?;
         self.ensure_not_nested(spec).await
@@ -97,14 +87,10 @@ impl Apply<'_> {
                 continue;
             }
             if dir.starts_with(other) || other.starts_with(dir) {
-                return Err(Rejected::State {
-                    object: Object::new(Kind::Node, &spec.node),
-                    state: format!(
-                        "has pool {name} in {}, and pools cannot be nested; choose a directory outside it",
-                        other.display()
-                    ),
-                }
-                .into());
+                return Err(Object::new(Kind::Node, &spec.node).wrong_state(format!(
+                    "has pool {name} in {}, and pools cannot be nested; choose a directory outside it",
+                    other.display()
+                )));
             }
         }
         Ok(())
@@ -118,11 +104,9 @@ impl Apply<'_> {
             }
             let shared = |device: &&Device| other.devices.iter().any(|taken| taken.path == device.path);
             if let Some(device) = spec.devices.iter().find(shared) {
-                return Err(Rejected::Exists {
-                    object: pool_object(&other.name, &spec.node),
-                    difference: format!("it uses disk {}", device.path),
-                }
-                .into());
+                return Err(
+                    pool_object(&other.name, &spec.node).exists(format!("it uses disk {}", device.path))
+                );
             }
         }
         Ok(())
@@ -138,13 +122,9 @@ impl Apply<'_> {
             let Some(pool) = found.filter(|pool| !pool.ready) else {
                 continue;
             };
-            sqlx::query(sql::POOL_READY)
-                .bind(name)
-                .bind(node)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::POOL_READY, (name, node)).await?;
             let message = format!("Pool {name} was created on node {node} in {}.", pool.spec.dir);
-            self.event(Severity::Info, "pool-created", &pool_object(name, node), &message)
+            self.info("pool-created", &pool_object(name, node), &message)
                 .await?;
             // From now on the node must not create the pool again.
             self.touch(node).await?;
@@ -188,17 +168,13 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_POOL)
-            .bind(json(&tags)?)
-            .bind(integer(overprovision))
-            .bind(integer(self.index))
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_POOL,
+            (Json(&tags), overprovision, self.index, name, node),
+        )
+        .await?;
         let message = format!("Pool {name} on node {node} was changed.");
-        self.event(Severity::Info, "pool-changed", &object, &message)
-            .await?;
+        self.info("pool-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -214,32 +190,26 @@ impl Apply<'_> {
         let object = pool_object(name, node);
         expect_revision(&object, expect, pool.revision)?;
         if pool.replicas > 0 {
-            let by = format!("it holds {}", count(pool.replicas, "replica"));
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("it holds {}", count(pool.replicas, "replica"))));
         }
         self.abandon_snapshot_replicas(&object, (node, Some(name)), force)
             .await?;
         let left = self.tombstones_on(node, Some(name)).await?;
         if !left.is_empty() && !force {
-            return Err(pending_cleanup(object, &left));
+            return Err(pending_cleanup(&object, &left));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.abandon_tombstones(&left).await?;
-        sqlx::query(sql::DELETE_POOL)
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_POOL, (name, node)).await?;
         self.touch(node).await?;
         if let (false, Some(reason)) = (pool.ready, unusable_reason) {
             let message = format!(
                 "Pool {name} was not created: node {node} cannot use {}: {reason}.",
                 pool.spec.dir
             );
-            self.event(Severity::Warning, "pool-refused", &object, &message)
-                .await?;
+            self.warn("pool-refused", &object, &message).await?;
             return Ok(Outcome::Changed);
         }
         let left = match pool.spec.kind {
@@ -247,8 +217,7 @@ impl Apply<'_> {
             PoolKind::LvmThin => "the node will release its thin pool",
         };
         let message = format!("Pool {name} on node {node} was deleted; {left}.");
-        self.event(Severity::Info, "pool-deleted", &object, &message)
-            .await?;
+        self.info("pool-deleted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -260,37 +229,35 @@ impl Apply<'_> {
             if class.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            return Err(Rejected::Exists {
-                object,
-                difference: class_difference(&class.spec, spec),
-            }
-            .into());
+            return Err(object.exists(class_difference(&class.spec, spec)));
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_CLASS)
-            .bind(&spec.name)
-            .bind(spec.replicas)
-            .bind(&spec.pool)
-            .bind(json(&spec.tags)?)
-            .bind(&spec.transport)
-            .bind(&spec.anti_affinity)
-            .bind(&spec.affinity)
-            .bind(spec.scrub_days)
-            .bind(spec.sector_size)
-            .bind(spec.checksums)
-            .bind(json(&spec.timeouts)?)
-            .bind(spec.locality)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_CLASS,
+            (
+                &spec.name,
+                spec.replicas,
+                &spec.pool,
+                Json(&spec.tags),
+                &spec.transport,
+                &spec.anti_affinity,
+                &spec.affinity,
+                spec.scrub_days,
+                spec.sector_size,
+                spec.checksums,
+                Json(&spec.timeouts),
+                spec.locality,
+                self.index,
+            ),
+        )
+        .await?;
         // Volumes may remain from a deleted class of this name.
         if !spec.timeouts.is_default() {
             self.publish_timeouts(&spec.name).await?;
         }
-        self.event(
-            Severity::Info,
+        self.info(
             "class-created",
             &object,
             &format!("Class {} was created.", spec.name),
@@ -302,13 +269,12 @@ impl Apply<'_> {
     pub(super) async fn delete_class(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Class, name);
         let Some(class) = load::class(self.conn, name).await? else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, class.revision)?;
         // An operator may delete a class, but not lift a ceiling.
         if class.ceiling.is_limited() {
-            let by = "it has an I/O ceiling".to_owned();
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use("it has an I/O ceiling"));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -316,17 +282,9 @@ impl Apply<'_> {
         if !class.spec.timeouts.is_default() {
             self.publish_timeouts(name).await?;
         }
-        sqlx::query(sql::DELETE_CLASS)
-            .bind(name)
-            .execute(&mut *self.conn)
+        self.run(sql::DELETE_CLASS, name).await?;
+        self.info("class-deleted", &object, &format!("Class {name} was deleted."))
             .await?;
-        self.event(
-            Severity::Info,
-            "class-deleted",
-            &object,
-            &format!("Class {name} was deleted."),
-        )
-        .await?;
         Ok(Outcome::Changed)
     }
 }

@@ -1,9 +1,10 @@
 //! The totals of a pool's checksum errors.
 
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::checksums::{PoolErrors, format_sectors};
 use crate::command::{ClearPoolErrors, PoolErrorsObserved};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Pool;
 use crate::{load, sql};
 
@@ -42,8 +43,7 @@ impl Apply<'_> {
                     "Pool {name} on node {node} has returned wrong data for {} in total.",
                     format_sectors(totals.errors)
                 );
-                self.event(Severity::Warning, "checksum-error", &object, &message)
-                    .await?;
+                self.warn("checksum-error", &object, &message).await?;
             }
         }
         if totals.announced && totals.repairs > before.repairs {
@@ -53,8 +53,7 @@ impl Apply<'_> {
                 totals.repairs,
                 format_sectors(totals.errors)
             );
-            self.event(Severity::Info, "checksum-repaired", &object, &message)
-                .await?;
+            self.info("checksum-repaired", &object, &message).await?;
         }
         self.store_pool_errors(name, node, &totals).await
     }
@@ -78,16 +77,12 @@ impl Apply<'_> {
         let object = Object::new(Kind::Pool, format!("{name} on {node}"));
         match load::pool(self.conn, name, node).await? {
             Some(pool) => Ok((pool, object)),
-            None => Err(Rejected::NotFound { object }.into()),
+            None => Err(object.not_found()),
         }
     }
 
     async fn store_pool_errors(&mut self, name: &str, node: &str, totals: &PoolErrors) -> ApplyResult {
-        sqlx::query(sql::damage::SET_POOL_ERRORS)
-            .bind(json(totals)?)
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
+        self.run(sql::damage::SET_POOL_ERRORS, (Json(totals), name, node))
             .await?;
         Ok(Outcome::Changed)
     }

@@ -6,12 +6,12 @@
 use stor_replication::ids::ReplicaId;
 
 use super::pool::pool_object;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::command::{EvacuationMode, StoredPoolSpec};
+use crate::db::{Json, query};
 use crate::feature_version::FAULT_RECOVERY;
 use crate::load::{self, VolumeFilter};
-use crate::outcome::{Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::Outcome;
 use crate::row::{Volume, VolumePhase};
 use crate::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
 use crate::sql;
@@ -30,12 +30,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_POOL_FAILED_SINCE)
-            .bind(failed.then_some(self.at))
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_POOL_FAILED_SINCE,
+            (failed.then_some(self.at), name, node),
+        )
+        .await?;
         let (severity, kind, status) = if failed {
             (Severity::Warning, "pool-failed", "has failed")
         } else {
@@ -66,35 +65,33 @@ impl Apply<'_> {
                 more => format!(" and {more} more"),
             };
             let by = format!("it holds the last good replica of {}{more}", named.join(", "));
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(by));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.abandon_snapshot_replicas(&object, (node, Some(name)), true)
             .await?;
-        sqlx::query(sql::MARK_REPLICAS_LOST)
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::REPLACE_POOL)
-            .bind(spec.kind.word())
-            .bind(&spec.dir)
-            .bind(json(&spec.devices)?)
-            .bind(spec.adopt)
-            .bind(integer(self.index))
-            .bind(name)
-            .bind(node)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::MARK_REPLICAS_LOST, (name, node)).await?;
+        self.run(
+            sql::REPLACE_POOL,
+            (
+                spec.kind.word(),
+                &spec.dir,
+                Json(&spec.devices),
+                spec.adopt,
+                self.index,
+                name,
+                node,
+            ),
+        )
+        .await?;
         self.touch(node).await?;
         let message = format!(
             "The storage of pool {name} on node {node} was replaced by {}.",
             spec.dir
         );
-        self.event(Severity::Warning, "pool-replaced", &object, &message)
-            .await?;
+        self.warn("pool-replaced", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -151,20 +148,16 @@ impl Apply<'_> {
     }
 
     async fn pool_has_failed(&mut self, name: &str, node: &str) -> ApplyResult<bool> {
-        let since: Option<Option<String>> = sqlx::query_scalar(sql::POOL_FAILED_SINCE)
-            .bind(name)
-            .bind(node)
-            .fetch_optional(&mut *self.conn)
+        let since: Option<Option<String>> = query(sql::POOL_FAILED_SINCE, (name, node))
+            .optional_value(self.conn)
             .await?;
         Ok(since.flatten().is_some())
     }
 
     /// Whether the replica was on storage that has been replaced. Never true before [`FAULT_RECOVERY`].
     pub(super) async fn replica_is_lost(&mut self, volume: &Volume, replica: ReplicaId) -> ApplyResult<bool> {
-        Ok(sqlx::query_scalar(sql::REPLICA_IS_LOST)
-            .bind(volume.row.volume.to_string())
-            .bind(replica.0)
-            .fetch_one(&mut *self.conn)
+        Ok(query(sql::REPLICA_IS_LOST, (volume.row.volume, replica))
+            .value(self.conn)
             .await?)
     }
 

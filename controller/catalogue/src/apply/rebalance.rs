@@ -1,7 +1,7 @@
 //! Starting and ending a rebalance. The catalogue only records that a rebalance is running; the leader plans
 //! its moves.
 
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::feature_version::FAULT_RECOVERY;
 use crate::outcome::{Kind, Object, Outcome};
 use crate::{load, sql};
@@ -35,11 +35,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_REBALANCE)
-            .bind(max_moves)
-            .execute(&mut *self.conn)
-            .await?;
-        self.event(Severity::Info, kind, &object, message).await?;
+        self.run(sql::SET_REBALANCE, max_moves).await?;
+        self.info(kind, &object, message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -5,27 +5,18 @@
 //! change. It is unlocked when every node that could hold a later view has reported to the leader, or when an
 //! adoption rebuilds the row from the replicas.
 
-use stor_replication::ids::{ConfigSeq, Epoch, View, VolumeId};
+use stor_replication::ids::{View, VolumeId};
 use stor_replication::volume_row::EjectReason;
 
-use super::{Apply, ApplyResult, Severity, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult};
 use crate::checksums::ChecksumPhase;
 use crate::command::{Adoption, NewTimeline, StoredVolumeSpec};
+use crate::db::Json;
 use crate::load::{self, VolumeFilter};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::sql;
-
-/// Rejects an operation on an unverified volume.
-pub(super) fn ensure_verified(volume: &Volume) -> Result<(), Rejected> {
-    if volume.unverified {
-        return Err(Rejected::StaleCatalogue {
-            object: Object::new(Kind::Volume, &volume.name),
-        });
-    }
-    Ok(())
-}
 
 /// Whether the epoch or the membership version of a reported view is higher than that of the stored view.
 /// Both only increase, so either one proves a later change.
@@ -37,7 +28,7 @@ impl Apply<'_> {
     /// Loads a volume, and rejects the command if the volume is missing or unverified.
     pub(super) async fn require_verified(&mut self, id: VolumeId) -> ApplyResult<Volume> {
         let volume = self.require_volume(id).await?;
-        ensure_verified(&volume)?;
+        volume.ensure_may(Intent::Rely)?;
         Ok(volume)
     }
 
@@ -49,15 +40,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::BEGIN_TIMELINE)
-            .bind(new.id.to_string())
-            .bind(self.at)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::MARK_ALL_UNVERIFIED)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::BEGIN_TIMELINE, (new.id, self.at)).await?;
+        self.run(sql::MARK_ALL_UNVERIFIED, self.index).await?;
         for statement in [
             sql::MARK_VOLUMES_INITIALIZED,
             sql::MARK_SNAPSHOTS_INITIALIZED,
@@ -65,12 +49,10 @@ impl Apply<'_> {
             // Any session may have been revoked since the backup.
             sql::logins::DELETE_SESSIONS,
         ] {
-            sqlx::query(statement).execute(&mut *self.conn).await?;
+            self.run(statement, ()).await?;
         }
         // Any join token may have been used since the backup.
-        sqlx::query(sql::DELETE_ALL_TOKENS)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_ALL_TOKENS, ()).await?;
         self.reset_cas_after_restore(&new.ca_certificate).await?;
         self.forget_engine_rollout().await?;
         self.preserve_pending_snapshots().await?;
@@ -81,8 +63,7 @@ impl Apply<'_> {
             "The catalogue was restored from a backup taken at {} (log entry {}).",
             new.backup_at, new.backup_index
         );
-        self.event(Severity::Warning, "catalogue-restored", &object, &message)
-            .await?;
+        self.warn("catalogue-restored", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -104,13 +85,12 @@ impl Apply<'_> {
                 continue;
             }
             self.set_unverified(*id, true).await?;
-            let object = Object::new(Kind::Volume, &volume.name);
+            let object = volume.object();
             let message = format!(
                 "Volume {} is locked: a node reported view {view}, but the catalogue has view {}.",
                 volume.name, volume.row.view
             );
-            self.event(Severity::Warning, "volume-locked", &object, &message)
-                .await?;
+            self.warn("volume-locked", &object, &message).await?;
         }
         self.verification_changed(changed).await
     }
@@ -129,26 +109,19 @@ impl Apply<'_> {
                 continue;
             }
             self.set_unverified(*id, false).await?;
-            let object = Object::new(Kind::Volume, &volume.name);
+            let object = volume.object();
             let message = format!(
                 "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
                  catalogue's record.",
                 volume.name
             );
-            self.event(Severity::Info, "volume-unlocked", &object, &message)
-                .await?;
+            self.info("volume-unlocked", &object, &message).await?;
         }
         self.verification_changed(changed).await
     }
 
     async fn set_unverified(&mut self, id: VolumeId, unverified: bool) -> ApplyResult<()> {
-        sqlx::query(sql::SET_UNVERIFIED)
-            .bind(unverified)
-            .bind(integer(self.index))
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_UNVERIFIED, (unverified, self.index, id)).await
     }
 
     /// Marks every node's desired state as changed, because it depends on whether any volume is unverified.
@@ -163,11 +136,7 @@ impl Apply<'_> {
     }
 
     pub(super) async fn touch_all(&mut self) -> ApplyResult<()> {
-        sqlx::query(sql::TOUCH_ALL)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::TOUCH_ALL, self.index).await
     }
 
     pub(super) async fn complete_recovery(&mut self, id: uuid::Uuid) -> ApplyResult {
@@ -183,15 +152,12 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::COMPLETE_RECOVERY)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::COMPLETE_RECOVERY, ()).await?;
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, id.to_string());
         let message = "Recovery is complete: every node has reported since the catalogue was restored, and no \
              unknown data remains.";
-        self.event(Severity::Info, "catalogue-settled", &object, message)
-            .await?;
+        self.info("catalogue-settled", &object, message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -203,7 +169,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let id = adoption.volume.to_string();
+        let id = adoption.volume;
         if before.is_none() {
             self.insert_adopted(adoption).await?;
             self.set_format(adoption.volume, &adoption.format).await?;
@@ -215,32 +181,26 @@ impl Apply<'_> {
             // The replicas are newer than this setting.
             self.store_checksums(adoption.volume, None).await?;
         }
-        sqlx::query(sql::DELETE_REPLICAS)
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_REPLICAS, id).await?;
         for replica in &adoption.replicas {
             // The backup may have been taken during a rollback that was later undone.
-            sqlx::query(sql::DELETE_TOMBSTONE)
-                .bind(&id)
-                .bind(replica.replica.0)
-                .execute(&mut *self.conn)
-                .await?;
-            sqlx::query(sql::INSERT_ADOPTED_REPLICA)
-                .bind(&id)
-                .bind(replica.replica.0)
-                .bind(&replica.node)
-                .bind(&replica.pool)
-                .bind(replica.joined.is_some())
-                .bind(replica.joined.map(|config| integer(config.0)))
-                .bind(
+            self.run(sql::DELETE_TOMBSTONE, (id, replica.replica)).await?;
+            self.run(
+                sql::INSERT_ADOPTED_REPLICA,
+                (
+                    id,
+                    replica.replica,
+                    &replica.node,
+                    &replica.pool,
+                    replica.joined.is_some(),
+                    replica.joined,
                     replica
                         .joined
                         .is_none()
                         .then(|| EjectReason::Operator.to_string()),
-                )
-                .execute(&mut *self.conn)
-                .await?;
+                ),
+            )
+            .await?;
         }
         self.store_adopted(adoption).await?;
         // The target may have been deleted since the backup, and must not take the volume from a later user.
@@ -255,8 +215,7 @@ impl Apply<'_> {
             "Volume {} was adopted from its replicas at view {}.",
             adoption.name, adoption.view
         );
-        self.event(Severity::Warning, "volume-adopted", &object, &message)
-            .await?;
+        self.warn("volume-adopted", &object, &message).await?;
         let row = self.require_volume(adoption.volume).await?.row;
         Ok(Outcome::Row(Box::new(row)))
     }
@@ -269,11 +228,7 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         match (before, adoption.expect) {
             (Some(volume), _) if volume.phase == VolumePhase::Deleting => {
-                return Err(Rejected::State {
-                    object: object.clone(),
-                    state: "is being deleted".into(),
-                }
-                .into());
+                return Err(object.wrong_state("is being deleted"));
             }
             (Some(volume), Some(expected)) if volume.row.revision == expected && volume.unverified => {
                 let (new, old) = (adoption.view, volume.row.view);
@@ -285,12 +240,7 @@ impl Apply<'_> {
                 }
             }
             (Some(volume), Some(_)) if !volume.unverified => {
-                let state = "is not locked and does not need to be adopted".into();
-                return Err(Rejected::State {
-                    object: object.clone(),
-                    state,
-                }
-                .into());
+                return Err(object.wrong_state("is not locked and does not need to be adopted"));
             }
             (Some(volume), expected) => {
                 return Err(Rejected::Revision {
@@ -301,29 +251,16 @@ impl Apply<'_> {
                 .into());
             }
             (None, Some(_)) => {
-                return Err(Rejected::NotFound {
-                    object: object.clone(),
-                }
-                .into());
+                return Err(object.not_found());
             }
             (None, None) => {
                 if load::volume_named(self.conn, &adoption.name).await?.is_some() {
-                    let difference = "another volume has the same name".into();
-                    return Err(Rejected::Exists {
-                        object: object.clone(),
-                        difference,
-                    }
-                    .into());
+                    return Err(object.exists("another volume has the same name"));
                 }
             }
         }
         if !adoption.replicas.iter().any(|replica| replica.joined.is_some()) {
-            let state = "would have no in-sync replica".into();
-            return Err(Rejected::State {
-                object: object.clone(),
-                state,
-            }
-            .into());
+            return Err(object.wrong_state("would have no in-sync replica"));
         }
         for replica in &adoption.replicas {
             if load::pool(self.conn, &replica.pool, &replica.node)
@@ -331,10 +268,7 @@ impl Apply<'_> {
                 .is_none()
             {
                 let name = format!("{} on {}", replica.pool, replica.node);
-                return Err(Rejected::NotFound {
-                    object: Object::new(Kind::Pool, name),
-                }
-                .into());
+                return Err(Object::new(Kind::Pool, name).not_found());
             }
         }
         if let Some(owner) = &adoption.owner {
@@ -351,8 +285,7 @@ impl Apply<'_> {
                      tenant, pass --tenant; otherwise delete that node first",
                     node.name
                 );
-                let object = object.clone();
-                return Err(Rejected::State { object, state }.into());
+                return Err(object.wrong_state(state));
             }
         }
         Ok(())
@@ -366,55 +299,62 @@ impl Apply<'_> {
             tenant: adoption.tenant.clone(),
             ..StoredVolumeSpec::default()
         };
-        sqlx::query(sql::INSERT_ADOPTED)
-            .bind(adoption.volume.to_string())
-            .bind(&adoption.name)
-            .bind(integer(adoption.size))
-            .bind(adoption.lineage.to_string())
-            .bind(adoption.min_in_sync)
-            .bind(json(&spec)?)
-            .bind(self.at)
-            .bind(integer(self.index))
-            .bind(&adoption.tenant)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_ADOPTED,
+            (
+                adoption.volume,
+                &adoption.name,
+                adoption.size,
+                adoption.lineage,
+                adoption.min_in_sync,
+                Json(&spec),
+                self.at,
+                self.index,
+                &adoption.tenant,
+            ),
+        )
+        .await
     }
 
     /// Stores the row and the attachment of an adopted volume.
     async fn store_adopted(&mut self, adoption: &Adoption) -> ApplyResult<()> {
-        let id = adoption.volume.to_string();
-        let Epoch(epoch) = adoption.view.epoch;
-        let ConfigSeq(config) = adoption.view.config;
-        sqlx::query(sql::UPDATE_VOLUME_ROW)
-            .bind(integer(adoption.size))
-            .bind(integer(epoch))
-            .bind(integer(config))
-            .bind(adoption.owner.as_ref().map(|owner| &owner.node))
-            .bind(false)
-            .bind(false)
-            .bind(adoption.lineage.to_string())
-            .bind(adoption.min_in_sync)
-            .bind(integer(self.index))
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        let id = adoption.volume;
+        self.run(
+            sql::UPDATE_VOLUME_ROW,
+            (
+                adoption.size,
+                adoption.view.epoch.0,
+                adoption.view.config,
+                adoption.owner.as_ref().map(|owner| &owner.node),
+                false,
+                false,
+                adoption.lineage,
+                adoption.min_in_sync,
+                self.index,
+                id,
+            ),
+        )
+        .await?;
         self.set_phase(adoption.volume, VolumePhase::Available).await?;
         if let Some(owner) = &adoption.owner {
             // The node may have been a secondary when the backup was taken.
             self.remove_secondary(adoption.volume, &owner.node).await?;
         }
         match &adoption.owner {
-            None => sqlx::query(sql::DELETE_ATTACHMENT).bind(&id),
-            Some(owner) => sqlx::query(sql::SET_ADOPTED_ATTACHMENT)
-                .bind(&id)
-                .bind(&owner.transport)
-                .bind(owner.read_only)
-                .bind(owner.purpose.word())
-                .bind(owner.attachment.map(integer)),
+            None => self.run(sql::DELETE_ATTACHMENT, id).await,
+            Some(owner) => {
+                self.run(
+                    sql::SET_ADOPTED_ATTACHMENT,
+                    (
+                        id,
+                        &owner.transport,
+                        owner.read_only,
+                        owner.purpose.word(),
+                        owner.attachment,
+                    ),
+                )
+                .await
+            }
         }
-        .execute(&mut *self.conn)
-        .await?;
-        Ok(())
     }
 }

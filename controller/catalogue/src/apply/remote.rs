@@ -1,12 +1,12 @@
 //! Creation, change and deletion of remotes.
 
 use super::node::count;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::backup::{self, Remote};
 use crate::command::StoredRemoteSpec;
+use crate::db::Json;
 use crate::feature_version::BACKUPS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::{schedule, sql};
 
 /// Maximum number of remotes.
@@ -17,9 +17,9 @@ impl Apply<'_> {
     pub(super) async fn require_remote(&mut self, name: &str) -> ApplyResult<Remote> {
         let found = backup::remote(self.conn, name).await?;
         let object = Object::new(Kind::Remote, name);
-        Ok(found
+        found
             .filter(|remote| remote.is_granted_to(self.tenant))
-            .ok_or(Rejected::NotFound { object })?)
+            .ok_or_else(|| object.not_found())
     }
 
     pub(super) async fn create_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult {
@@ -35,11 +35,11 @@ impl Apply<'_> {
             } else {
                 format!("its URL is {}", existing.spec.settings.url)
             };
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(difference));
         }
         if all.len() >= MAX_REMOTES {
             let state = format!("cannot be created: the cluster has the maximum of {MAX_REMOTES} remotes");
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         self.store_remote(spec, ("remote-created", "created")).await?;
         Ok(Outcome::Created)
@@ -76,24 +76,13 @@ impl Apply<'_> {
         }
         self.write_remote(spec).await?;
         let message = format!("Remote {} was {verb}.", spec.name);
-        self.event(
-            Severity::Info,
-            event,
-            &Object::new(Kind::Remote, &spec.name),
-            &message,
-        )
-        .await
+        self.info(event, &Object::new(Kind::Remote, &spec.name), &message)
+            .await
     }
 
     async fn write_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult<()> {
-        sqlx::query(sql::SET_REMOTE)
-            .bind(&spec.name)
-            .bind(json(spec)?)
-            .bind(self.at)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_REMOTE, (&spec.name, Json(spec), self.at, self.index))
+            .await
     }
 
     /// Revokes the grants of a deleted tenant, so that a new tenant with its name does not get its backups.
@@ -115,29 +104,25 @@ impl Apply<'_> {
             .iter()
             .find(|one| one.spec.remote.as_deref() == Some(name))
         {
-            let by = format!("schedule {} backs up to it", user.name);
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("schedule {} backs up to it", user.name)));
         }
         let mirrors = self.count_mirrors(Some(name)).await?;
         if mirrors > 0 {
-            let by = format!("it has {}", count(mirrors, "mirror"));
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("it has {}", count(mirrors, "mirror"))));
         }
         let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
         if jobs > 0 {
-            let by = format!("it has {}", count(jobs, "unfinished job"));
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("it has {}", count(jobs, "unfinished job"))));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.clear_backup_damage(name, None).await?;
         for statement in [sql::schedules::FORGET_REMOTE, sql::DELETE_REMOTE] {
-            sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
+            self.run(statement, name).await?;
         }
         let message = format!("Remote {name} was deleted. Its backups are kept.");
-        self.event(Severity::Info, "remote-deleted", &object, &message)
-            .await?;
+        self.info("remote-deleted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -6,15 +6,15 @@
 use stor_replication::ids::{ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, decide};
 
+use super::guards::Intent;
 use super::view_change::view_rejected;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, Severity, expect_revision, stale_placement};
 use crate::command::{EvacuationMode, Placement};
+use crate::db::query;
 use crate::feature_version::{FAULT_RECOVERY, ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::row::{Node, Volume, VolumePhase};
-use crate::sql;
+use crate::outcome::{Kind, Object, Outcome};
+use crate::row::{Node, Volume};
+use crate::{load, sql};
 
 /// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
 /// its source, and the next scrub would treat that majority as correct even if the source was corrupt.
@@ -35,8 +35,7 @@ fn prevent_false_majority(volume: &Volume, version: u32) -> ApplyResult<()> {
              whose copy is right (storctl volume scrub {name} --prefer NODE)"
         )
     };
-    let object = Object::new(Kind::Volume, name);
-    Err(Rejected::State { object, state }.into())
+    Err(Object::new(Kind::Volume, name).wrong_state(state))
 }
 
 /// Rejects a second replica on the same node, which adds no redundancy even if both are in sync. A replica
@@ -56,8 +55,10 @@ fn ensure_one_per_node(
     if conflict.is_none() {
         return Ok(());
     }
-    let reason = format!("node {} now has a replica of the volume", placement.node);
-    Err(Rejected::PlacementStale { reason }.into())
+    Err(stale_placement(format!(
+        "node {} now has a replica of the volume",
+        placement.node
+    )))
 }
 
 impl Apply<'_> {
@@ -67,8 +68,8 @@ impl Apply<'_> {
         placement: &Placement,
         replaces: Option<ReplicaId>,
     ) -> ApplyResult {
-        let volume = self.require_verified(id).await?;
-        ensure_available(&volume)?;
+        let volume = self.require_volume(id).await?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
         if let Some(old) = replaces {
             if !volume.row.replicas.contains_key(&old) {
                 return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica: old }).into());
@@ -114,24 +115,18 @@ impl Apply<'_> {
         }
         let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
         self.check_new_replica(size, placement).await?;
-        let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
-            .bind(id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let next: u32 = query(sql::NEXT_REPLICA, id).value(self.conn).await?;
         let (replica, node) = (ReplicaId(next), placement.node.clone());
         let row = decide(&volume.row, &Change::Place { replica, node })
             .map_err(|rejection| view_rejected(&volume, rejection))?;
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_UNSYNCED_REPLICA)
-            .bind(id.to_string())
-            .bind(next)
-            .bind(&placement.node)
-            .bind(&placement.pool)
-            .bind(replaces.map(|old| old.0))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_UNSYNCED_REPLICA,
+            (id, next, &placement.node, &placement.pool, replaces),
+        )
+        .await?;
         self.reserve_replica_number(id, replica).await?;
         let row = self.store_row(&volume, row).await?;
         self.touch(&placement.node).await?;
@@ -143,14 +138,13 @@ impl Apply<'_> {
         let message =
             format!("A replica of volume {name} is being added on node {node} (pool {pool}){location}.");
         let object = Object::new(Kind::Volume, name);
-        self.event(Severity::Info, "replica-placed", &object, &message)
-            .await?;
+        self.info("replica-placed", &object, &message).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
     pub(super) async fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
-        let volume = self.require_verified(id).await?;
-        ensure_available(&volume)?;
+        let volume = self.require_volume(id).await?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
         let row = match decide(&volume.row, &Change::RequestRemoval { replica }) {
             Ok(row) => row,
             // A repeated request.
@@ -173,9 +167,8 @@ impl Apply<'_> {
                  needs it.",
                 volume.name
             );
-            let object = Object::new(Kind::Volume, &volume.name);
-            self.event(Severity::Info, "replica-leaving", &object, &message)
-                .await?;
+            let object = volume.object();
+            self.info("replica-leaving", &object, &message).await?;
         }
         Ok(Outcome::Row(Box::new(row)))
     }
@@ -229,11 +222,7 @@ impl Apply<'_> {
             }
             self.reserve_replica_number(row.volume, *replica).await?;
             self.create_tombstone(before, *replica, None).await?;
-            sqlx::query(sql::DELETE_REPLICA)
-                .bind(row.volume.to_string())
-                .bind(replica.0)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_REPLICA, (row.volume, replica)).await?;
             // A replica that was replacing the removed one now replaces the removed one's own predecessor.
             let next = before
                 .locations
@@ -242,20 +231,15 @@ impl Apply<'_> {
             let next = next.filter(|next| {
                 self.feature_version >= ORDERED_REPLACEMENT && row.replicas.contains_key(next)
             });
-            sqlx::query(sql::REDIRECT_REPLACES)
-                .bind(next.map(|next| next.0))
-                .bind(row.volume.to_string())
-                .bind(replica.0)
-                .execute(&mut *self.conn)
+            self.run(sql::REDIRECT_REPLACES, (next, row.volume, replica))
                 .await?;
             self.touch(&member.node).await?;
-            let object = Object::new(Kind::Volume, &before.name);
+            let object = before.object();
             let message = format!(
                 "The replica of volume {} on node {} was removed.",
                 before.name, member.node
             );
-            self.event(Severity::Info, "replica-left", &object, &message)
-                .await?;
+            self.info("replica-left", &object, &message).await?;
         }
         Ok(())
     }
@@ -266,12 +250,7 @@ impl Apply<'_> {
         volume: VolumeId,
         replica: ReplicaId,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_NUMBERS)
-            .bind(replica.0 + 1)
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_NUMBERS, (replica.0 + 1, volume)).await
     }
 
     pub(super) async fn evacuate_node(&mut self, name: &str, mode: Option<EvacuationMode>) -> ApplyResult {
@@ -282,12 +261,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_NODE_EVACUATION)
-            .bind(mode.map(EvacuationMode::word))
-            .bind(integer(self.index))
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_NODE_EVACUATION,
+            (mode.map(EvacuationMode::word), self.index, name),
+        )
+        .await?;
         let object = Object::new(Kind::Node, name);
         let (severity, kind, message) = match mode {
             Some(EvacuationMode::Drain) => (
@@ -322,12 +300,8 @@ impl Apply<'_> {
         size: u64,
         pools: &[Placement],
     ) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
-        let volume = self.require_verified(volume.row.volume).await?;
-        ensure_available(&volume)?;
+        let (volume, object) = self.volume_to_change(name, None).await?;
+        volume.ensure_may(Intent::Resize)?;
         let target = volume.row.size.max(volume.grow_to.unwrap_or(0));
         if size == target {
             return Ok(Outcome::Unchanged);
@@ -352,8 +326,7 @@ impl Apply<'_> {
             stor_api::size::format(volume.row.size),
             stor_api::size::format(size)
         );
-        self.event(Severity::Info, "volume-growing", &object, &message)
-            .await?;
+        self.info("volume-growing", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -368,12 +341,8 @@ impl Apply<'_> {
         minimum: u8,
         explicit: bool,
     ) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
-        let mut volume = self.require_verified(volume.row.volume).await?;
-        ensure_available(&volume)?;
+        let (mut volume, object) = self.volume_to_change(name, None).await?;
+        volume.ensure_may(Intent::Configure)?;
         if volume.row.min_in_sync == minimum {
             self.set_min_in_sync_policy(&mut volume, explicit, None).await?;
             return Ok(Outcome::Unchanged);
@@ -396,8 +365,7 @@ impl Apply<'_> {
         let message = format!(
             "The minimum number of in-sync replicas of volume {name} was changed from {before} to {minimum}."
         );
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -426,38 +394,17 @@ impl Apply<'_> {
         self.fail_snapshots_after_resize(id).await?;
         let row = self.store_row(&volume, row).await?;
         self.touch_replica_nodes(&volume).await?;
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         let message = format!(
             "Volume {} was resized to {}.",
             volume.name,
             stor_api::size::format(size)
         );
-        self.event(Severity::Info, "volume-grown", &object, &message)
-            .await?;
+        self.info("volume-grown", &object, &message).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
     pub(super) async fn set_grow_to(&mut self, volume: VolumeId, size: Option<u64>) -> ApplyResult<()> {
-        sqlx::query(sql::SET_GROW_TO)
-            .bind(size.map(integer))
-            .bind(integer(self.index))
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_GROW_TO, (size, self.index, volume)).await
     }
-}
-
-pub(super) fn ensure_available(volume: &Volume) -> ApplyResult<()> {
-    let state = match volume.phase {
-        VolumePhase::Available => return Ok(()),
-        VolumePhase::Creating => "is still being created",
-        VolumePhase::Deleting => "is being deleted",
-    };
-    let object = Object::new(Kind::Volume, &volume.name);
-    Err(Rejected::State {
-        object,
-        state: state.into(),
-    }
-    .into())
 }

@@ -5,10 +5,10 @@
 
 use stor_replication::volume_row::{SyncState, VolumeRow};
 
-use super::recovery::ensure_verified;
-use super::replica::ensure_available;
-use super::{Apply, ApplyResult, Severity, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult};
 use crate::command::ReplicaCount;
+use crate::db::Json;
 use crate::feature_version::PLACEMENT_CONTROLS;
 use crate::outcome::Outcome;
 use crate::row::{MinInSyncPolicy, Volume};
@@ -23,8 +23,7 @@ impl Apply<'_> {
     ) -> ApplyResult {
         let (mut volume, object) = self.volume_to_change(name, expect).await?;
         self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
-        ensure_verified(&volume)?;
-        ensure_available(&volume)?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
         let (current, policy) = (volume.row.min_in_sync, volume.min_in_sync_policy);
         if volume.spec.replicas == Some(count.replicas)
             && policy.target.unwrap_or(current) == count.min_in_sync
@@ -36,10 +35,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         volume.spec.replicas = Some(count.replicas);
-        sqlx::query(sql::SET_VOLUME_SPEC)
-            .bind(json(&volume.spec)?)
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::SET_VOLUME_SPEC, (Json(&volume.spec), volume.row.volume))
             .await?;
         let target = (count.min_in_sync > current).then_some(count.min_in_sync);
         self.set_min_in_sync_policy(&mut volume, count.explicit, target)
@@ -48,8 +44,7 @@ impl Apply<'_> {
             "The replica count of volume {name} was set to {}, with min-in-sync {}.",
             count.replicas, count.min_in_sync
         );
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         let row = VolumeRow {
             min_in_sync: current.min(count.min_in_sync),
             ..volume.row.clone()
@@ -101,12 +96,10 @@ impl Apply<'_> {
         row: &VolumeRow,
         policy: MinInSyncPolicy,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_MIN_IN_SYNC_POLICY)
-            .bind(policy.explicit)
-            .bind(policy.target)
-            .bind(row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::SET_MIN_IN_SYNC_POLICY,
+            (policy.explicit, policy.target, row.volume),
+        )
+        .await
     }
 }

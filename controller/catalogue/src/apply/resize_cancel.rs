@@ -5,19 +5,17 @@
 
 use stor_api::size;
 
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::guards::Intent;
+use super::{Apply, ApplyResult, expect_revision};
 use crate::feature_version::FAULT_RECOVERY;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::Outcome;
 use crate::sql;
 
 impl Apply<'_> {
     pub(super) async fn cancel_resize(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, object) = self.volume_to_change(name, None).await?;
         self.require_feature_version(FAULT_RECOVERY, &object)?;
-        let volume = self.require_verified(volume.row.volume).await?;
+        volume.ensure_may(Intent::Rely)?;
         if volume.grow_to.is_none() {
             return Ok(Outcome::Unchanged);
         }
@@ -25,16 +23,12 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::NOTE_CANCELLED_SIZE)
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::NOTE_CANCELLED_SIZE, volume.row.volume).await?;
         self.set_grow_to(volume.row.volume, None).await?;
         self.touch_replica_nodes(&volume).await?;
         let size = size::format(volume.row.size);
         let message = format!("The resize of volume {name} was cancelled; its size remains {size}.");
-        self.event(Severity::Info, "resize-cancelled", &object, &message)
-            .await?;
+        self.info("resize-cancelled", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

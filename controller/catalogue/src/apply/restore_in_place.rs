@@ -9,55 +9,15 @@ use stor_backup::job::{Overwrite, Task};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::deferred_delete::ensure_not_deleted;
-use super::protection::ensure_unprotected;
-use super::replica::ensure_available;
-use super::target::ensure_not_exported;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyError, ApplyResult, Severity, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult};
 use crate::backup::{self, Job};
 use crate::command::{InPlace, NewSnapshot, Purpose};
+use crate::db::Json;
 use crate::feature_version::VERDICTS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{RestoreState, Volume};
 use crate::sql::mirrors as sql;
-
-pub(super) fn wrong_state(volume: &Volume, state: impl Into<String>) -> ApplyError {
-    let (object, state) = (Object::new(Kind::Volume, &volume.name), state.into());
-    Rejected::State { object, state }.into()
-}
-
-/// Rejects a volume to which a mirror or a restore job writes.
-pub(super) fn ensure_not_restoring(volume: &Volume) -> ApplyResult<()> {
-    let name = &volume.name;
-    let state = match volume.restore_job() {
-        _ if volume.standby => format!(
-            "is a standby; clone it, or run `storctl mirror promote {name}` or `storctl mirror delete {name}` first"
-        ),
-        Some(job) => format!("is being restored; wait, or run `storctl backup cancel {job}`"),
-        None => return Ok(()),
-    };
-    Err(wrong_state(volume, state))
-}
-
-/// Rejects a volume whose content may be a mixture of two points in time.
-pub(super) fn ensure_consistent(volume: &Volume) -> ApplyResult<()> {
-    ensure_not_restoring(volume)?;
-    volume.restore.as_ref().map_or(Ok(()), |restore| {
-        Err(wrong_state(
-            volume,
-            format!("is partly restored; {}", restore.remedy(&volume.name)),
-        ))
-    })
-}
-
-/// Rejects a volume that a workload uses, or that is about to go.
-pub(super) fn ensure_idle(volume: &Volume) -> ApplyResult<()> {
-    ensure_available(volume)?;
-    ensure_not_deleted(volume)?;
-    ensure_not_exported(volume)?;
-    ensure_unused(volume, false)
-}
 
 /// Rejects a backup that the volume would serve as noise.
 fn ensure_same_format(volume: &Volume, source: &Description) -> ApplyResult<()> {
@@ -70,13 +30,10 @@ fn ensure_same_format(volume: &Volume, source: &Description) -> ApplyResult<()> 
         _ if volume.format.sector_size != source.sector_size => "has another sector size than",
         _ => return Ok(()),
     };
-    Err(wrong_state(
-        volume,
-        format!(
-            "{difference} backup {}; restore it to a new volume with --as",
-            source.backup
-        ),
-    ))
+    Err(volume.object().wrong_state(format!(
+        "{difference} backup {}; restore it to a new volume with --as",
+        source.backup
+    )))
 }
 
 impl Apply<'_> {
@@ -92,8 +49,7 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        ensure_not_restoring(&volume)?;
-        ensure_unprotected(&volume)?;
+        volume.ensure_may(Intent::RestoreInPlace)?;
         self.check_overwrite(&volume, request).await?;
         let mut state = volume.restore.clone().unwrap_or_default();
         // After an incomplete restore, the earlier snapshot still has the previous content.
@@ -110,13 +66,8 @@ impl Apply<'_> {
                 "Volume {name} is being overwritten with backup {} in remote {remote}.",
                 source.backup
             );
-            self.event(
-                Severity::Warning,
-                "backup-restoring",
-                &Object::new(Kind::Volume, name),
-                &message,
-            )
-            .await?;
+            self.warn("backup-restoring", &Object::new(Kind::Volume, name), &message)
+                .await?;
         }
         Ok(Outcome::Created)
     }
@@ -136,9 +87,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Makes every rejection of [`Self::start_overwrite`], and writes nothing.
+    /// Makes every rejection of [`Self::start_overwrite`], and writes nothing. The caller checks the volume's guards.
     pub(super) async fn check_overwrite(&mut self, volume: &Volume, request: &InPlace) -> ApplyResult<()> {
-        ensure_idle(volume)?;
         ensure_same_format(volume, &request.record.description)?;
         self.require_job_slot(&request.remote).await?;
         let dry_run = std::mem::replace(&mut self.dry_run, true);
@@ -184,7 +134,9 @@ impl Apply<'_> {
             .as_ref()
             .is_some_and(|one| one.purpose == Purpose::Maintenance);
         if !is_maintained || volume.row.owner.as_deref() != Some(node) {
-            return Err(wrong_state(&volume, format!("has no engine on node {node}")));
+            return Err(volume
+                .object()
+                .wrong_state(format!("has no engine on node {node}")));
         }
         (task.epoch, task.size_bytes) = (volume.row.view.epoch.0, volume.row.size);
         self.mark_written(&volume).await
@@ -220,10 +172,8 @@ impl Apply<'_> {
                 previous: None,
                 ..task.clone()
             }));
-            let query = sqlx::query(crate::sql::ASSIGN_BACKUP_JOB)
-                .bind(&job.node)
-                .bind(json(&task)?);
-            query.bind(job.id.to_string()).execute(&mut *self.conn).await?;
+            self.run(crate::sql::ASSIGN_BACKUP_JOB, (&job.node, Json(&task), job.id))
+                .await?;
         }
         self.set_restore_state(id, remaining.as_ref()).await
     }
@@ -233,11 +183,6 @@ impl Apply<'_> {
         volume: VolumeId,
         state: Option<&RestoreState>,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_RESTORE_STATE)
-            .bind(state.map(json).transpose()?)
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_RESTORE_STATE, (state.map(Json), volume)).await
     }
 }

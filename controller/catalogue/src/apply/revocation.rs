@@ -2,19 +2,15 @@
 
 use super::{Apply, ApplyResult};
 use crate::ca::{self, MAX_NODE_KEYS};
-use crate::load;
-use crate::outcome::{Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::sql;
+use crate::db::query;
+use crate::outcome::{Object, Outcome};
+use crate::{load, sql};
 
 impl Apply<'_> {
     /// Checks the key limit before a node joins. Every key in use reserves an entry in the revocation list,
     /// so a node can always be deleted.
     pub(super) async fn check_key_limit(&mut self, tenant: Option<&str>, object: &Object) -> ApplyResult<()> {
-        let count: u64 = sqlx::query_scalar(sql::COUNT_KEYS)
-            .bind(tenant)
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let count: u64 = query(sql::COUNT_KEYS, tenant).value(self.conn).await?;
         if count < MAX_NODE_KEYS {
             return Ok(());
         }
@@ -27,20 +23,13 @@ impl Apply<'_> {
              Rotate the CA to clear the revoked keys: run `storctl controller rotate-authority`, then run \
              it again with --finish"
         );
-        let object = object.clone();
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state(state))
     }
 
     /// Adds a key to the revocation list. It stays there as long as its CA is trusted, because nodes ignore
     /// certificate dates on connections between them.
     pub(super) async fn revoke(&mut self, key: &str, tenant: Option<&str>) -> ApplyResult<()> {
-        sqlx::query(sql::REVOKE)
-            .bind(key)
-            .bind(integer(self.index))
-            .bind(tenant)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::REVOKE, (key, self.index, tenant)).await
     }
 
     /// Restores revocations that nodes report during recovery, and removes the enrollments that the backup
@@ -61,10 +50,7 @@ impl Apply<'_> {
         for key in new {
             // The key's tenant is unknown, so the key counts towards no key limit.
             self.revoke(key, Some("")).await?;
-            sqlx::query(sql::DELETE_IDENTITY_OF_KEY)
-                .bind(key)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_IDENTITY_OF_KEY, key).await?;
         }
         Ok(Outcome::Changed)
     }

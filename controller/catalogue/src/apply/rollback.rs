@@ -15,25 +15,19 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stor_replication::ids::{Epoch, ReplicaId, View, VolumeId};
+use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
-use super::deferred_delete::ensure_not_deleted;
-use super::protection::ensure_unprotected;
-use super::recovery::ensure_verified;
-use super::restore_in_place::ensure_not_restoring;
-use super::snapshot::object;
+use super::guards::Intent;
 use super::snapshot_restore::{PlannedReplica, is_ready_at};
-use super::target::ensure_not_exported;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::command::{ForcedDelete, RollBack};
+use crate::db::{Json, query};
 use crate::feature_version::ORDERED_REPLACEMENT;
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::Outcome;
 use crate::row::{Tombstone, Volume, VolumePhase};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
-use crate::sql;
+use crate::{load, sql};
 
 /// The state of a volume before a rollback. It is stored while the rollback is in progress, so a new field
 /// needs `#[serde(default)]`.
@@ -49,9 +43,7 @@ struct PreviousState {
 
 impl Apply<'_> {
     pub(super) async fn roll_back(&mut self, rollback: &RollBack) -> ApplyResult {
-        let volume = self.require_volume(rollback.volume).await?;
-        ensure_verified(&volume)?;
-
+        let volume = self.require_verified(rollback.volume).await?;
         let snapshot = self.require_snapshot(rollback.snapshot).await?;
         if volume.row.lineage == rollback.lineage {
             return Ok(Outcome::Unchanged);
@@ -67,8 +59,7 @@ impl Apply<'_> {
                 "has snapshot {} in progress; wait until it is ready",
                 other.full_name()
             );
-            let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Rejected::State { object, state }.into());
+            return Err(volume.object().wrong_state(state));
         }
         self.roll_back_to(&volume, rollback, &snapshot).await
     }
@@ -80,7 +71,7 @@ impl Apply<'_> {
         rollback: &RollBack,
         snapshot: &Snapshot,
     ) -> ApplyResult {
-        let (name, volume_object) = (&volume.name, Object::new(Kind::Volume, &volume.name));
+        let (name, volume_object) = (&volume.name, volume.object());
         let sources: BTreeMap<ReplicaId, &SnapshotReplica> = snapshot
             .replicas
             .iter()
@@ -89,9 +80,8 @@ impl Apply<'_> {
             })
             .map(|(replica, snap_replica)| (*replica, snap_replica))
             .collect();
-        let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
-            .bind(volume.row.volume.to_string())
-            .fetch_one(&mut *self.conn)
+        let next: u32 = query(sql::NEXT_REPLICA, volume.row.volume)
+            .value(self.conn)
             .await?;
         let above_sources = snapshot
             .replicas
@@ -126,10 +116,8 @@ impl Apply<'_> {
             });
         }
         if planned.iter().all(|plan| plan.source.is_none()) {
-            let state =
-                "has no replica on an online node in a pool that also holds a replica of the volume".into();
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            return Err(Rejected::State { object, state }.into());
+            let state = "has no replica on an online node in a pool that also holds a replica of the volume";
+            return Err(snapshot.object().wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -141,8 +129,7 @@ impl Apply<'_> {
             "Volume {name} is being rolled back to snapshot {}.",
             snapshot.full_name()
         );
-        self.event(Severity::Warning, "volume-rolled-back", &volume_object, &message)
-            .await?;
+        self.warn("volume-rolled-back", &volume_object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -165,10 +152,7 @@ impl Apply<'_> {
         if rollback.keep_previous && volume.phase == VolumePhase::Available {
             self.hold_previous_state(volume).await?;
         }
-        sqlx::query(sql::DELETE_REPLICAS)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_REPLICAS, id).await?;
         self.insert_planned(id, snapshot, planned, &rollback.check)
             .await?;
         for plan in planned {
@@ -206,26 +190,15 @@ impl Apply<'_> {
                 .filter_map(|(new, location)| Some((*new, location.replaces?)))
                 .collect(),
         };
-        let id = volume.row.volume.to_string();
-        sqlx::query(sql::HOLD_TOMBSTONES)
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::SET_PREVIOUS_STATE)
-            .bind(json(&previous)?)
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        let id = volume.row.volume;
+        self.run(sql::HOLD_TOMBSTONES, id).await?;
+        self.run(sql::SET_PREVIOUS_STATE, (Json(&previous), id)).await
     }
 
     /// Releases the held tombstones once the rollback can no longer be undone, so that nodes delete the old
     /// replicas.
     pub(super) async fn release_previous_state(&mut self, id: VolumeId) -> ApplyResult<()> {
-        let nodes: Vec<String> = sqlx::query_scalar(sql::RELEASE_TOMBSTONES)
-            .bind(id.to_string())
-            .fetch_all(&mut *self.conn)
-            .await?;
+        let nodes: Vec<String> = query(sql::RELEASE_TOMBSTONES, id).values(self.conn).await?;
         for node in nodes {
             self.touch(&node).await?;
         }
@@ -234,22 +207,15 @@ impl Apply<'_> {
 
     pub(super) async fn undo_roll_back(&mut self, id: VolumeId, expect: Epoch) -> ApplyResult {
         let volume = self.require_verified(id).await?;
-        let object = Object::new(Kind::Volume, &volume.name);
-        let reject = |state: &str| -> ApplyResult {
-            let (object, state) = (object.clone(), state.to_owned());
-            Err(Rejected::State { object, state }.into())
-        };
-        let previous: Option<String> = sqlx::query_scalar(sql::PREVIOUS_STATE)
-            .bind(id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let object = volume.object();
+        let previous: Option<String> = query(sql::PREVIOUS_STATE, id).value(self.conn).await?;
         let Some(previous) = previous else {
-            return reject("is not being rolled back; there is nothing to undo");
+            return Err(object.wrong_state("is not being rolled back; there is nothing to undo"));
         };
         let previous: PreviousState =
             serde_json::from_str(&previous).map_err(|error| sqlx::Error::Decode(Box::new(error)))?;
         if volume.row.view.epoch != expect {
-            return reject("was changed by another request");
+            return Err(object.wrong_state("was changed by another request"));
         }
         // Replicas on a node or pool that was forcibly deleted no longer have a tombstone.
         let mut held = load::tombstones(self.conn, None).await?;
@@ -257,7 +223,7 @@ impl Apply<'_> {
         let mut replicas = previous.row.replicas.clone();
         replicas.retain(|replica, _| held.iter().any(|tombstone| tombstone.replica == *replica));
         if !replicas.values().any(|member| member.state == SyncState::InSync) {
-            return reject("no longer has an in-sync replica from before the rollback");
+            return Err(object.wrong_state("no longer has an in-sync replica from before the rollback"));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -268,19 +234,12 @@ impl Apply<'_> {
             "The rollback of volume {} was undone; the volume has its previous data.",
             volume.name
         );
-        self.event(Severity::Warning, "volume-kept", &object, &message)
-            .await?;
+        self.warn("volume-kept", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
     async fn set_replaces(&mut self, volume: VolumeId, new: ReplicaId, old: ReplicaId) -> ApplyResult<()> {
-        sqlx::query(sql::SET_REPLACES)
-            .bind(old.0)
-            .bind(volume.to_string())
-            .bind(new.0)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_REPLACES, (old, volume, new)).await
     }
 
     /// Reinstates the old replicas under the next epoch. The partial new replicas become tombstones.
@@ -300,30 +259,26 @@ impl Apply<'_> {
         if let Some(last) = volume.row.replicas.keys().max() {
             self.reserve_replica_number(id, *last).await?;
         }
-        sqlx::query(sql::DELETE_REPLICAS)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_REPLICAS, id).await?;
         for tombstone in held
             .iter()
             .filter(|tombstone| replicas.contains_key(&tombstone.replica))
         {
-            sqlx::query(sql::DELETE_TOMBSTONE)
-                .bind(id.to_string())
-                .bind(tombstone.replica.0)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_TOMBSTONE, (id, tombstone.replica)).await?;
             // The in-sync state is a placeholder here. It is stored with the row below.
-            sqlx::query(sql::INSERT_ADOPTED_REPLICA)
-                .bind(id.to_string())
-                .bind(tombstone.replica.0)
-                .bind(&tombstone.node)
-                .bind(&tombstone.pool)
-                .bind(true)
-                .bind(None::<i64>)
-                .bind(None::<String>)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::INSERT_ADOPTED_REPLICA,
+                (
+                    id,
+                    tombstone.replica,
+                    &tombstone.node,
+                    &tombstone.pool,
+                    true,
+                    None::<ConfigSeq>,
+                    None::<&str>,
+                ),
+            )
+            .await?;
             self.touch(&tombstone.node).await?;
         }
         for (new, old) in &previous.replaces {
@@ -360,35 +315,20 @@ fn next_view(volume: &Volume) -> View {
 }
 
 fn check_rollback(volume: &Volume, rollback: &RollBack, snapshot: &Snapshot) -> ApplyResult<()> {
-    ensure_unprotected(volume)?;
-    ensure_not_exported(volume)?;
-    ensure_not_restoring(volume)?;
-    ensure_unused(volume, false)?;
-    ensure_not_deleted(volume)?;
-    let object = Object::new(Kind::Volume, &volume.name);
-    let state = match volume.phase {
-        VolumePhase::Creating if !rollback.keep_previous => Some("is still being created".to_owned()),
-        VolumePhase::Deleting => Some("is being deleted".to_owned()),
-        // A rollback in progress can be restarted with another snapshot, or without an unreadable snapshot
-        // replica.
-        VolumePhase::Creating | VolumePhase::Available => {
-            if snapshot.volume != volume.row.volume {
-                Some(format!("is not the source of snapshot {}", snapshot.full_name()))
-            } else if snapshot.size > volume.row.size {
-                // A volume that has grown since the snapshot keeps its size, and the added range reads as
-                // zeroes.
-                Some("is smaller than the snapshot; restore the snapshot to a new volume instead".to_owned())
-            } else if rollback.expect != volume.row.view.epoch {
-                Some("was attached or rolled back by another request".to_owned())
-            } else {
-                None
-            }
-        }
+    volume.ensure_may(Intent::RollBack)?;
+    let state = if volume.phase == VolumePhase::Creating && !rollback.keep_previous {
+        "is still being created"
+    } else if snapshot.volume != volume.row.volume {
+        &format!("is not the source of snapshot {}", snapshot.full_name())
+    } else if snapshot.size > volume.row.size {
+        // A volume that has grown since the snapshot keeps its size, and the added range reads as zeroes.
+        "is smaller than the snapshot; restore the snapshot to a new volume instead"
+    } else if rollback.expect != volume.row.view.epoch {
+        "was attached or rolled back by another request"
+    } else {
+        return Ok(());
     };
-    match state {
-        Some(state) => Err(Rejected::State { object, state }.into()),
-        None => Ok(()),
-    }
+    Err(volume.object().wrong_state(state))
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::snapshot::object;
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::backup::Job;
+use crate::db::query;
 use crate::feature_version::SCHEDULE_CONTROLS;
 use crate::outcome::{Kind, Object};
 use crate::row::Volume;
@@ -17,21 +17,14 @@ impl Apply<'_> {
     /// Makes a snapshot routine, and also the maintenance engines that its volume starts while it exists. The
     /// snapshots of a schedule need no mark.
     pub(super) async fn mark_routine(&mut self, snapshot: SnapshotId) -> ApplyResult<()> {
-        sqlx::query(sql::MARK_ROUTINE)
-            .bind(snapshot.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::MARK_ROUTINE, snapshot).await
     }
 
     async fn is_routine(&mut self, statement: &'static str, id: Uuid) -> ApplyResult<bool> {
         if self.feature_version < SCHEDULE_CONTROLS {
             return Ok(false);
         }
-        Ok(sqlx::query_scalar(statement)
-            .bind(id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?)
+        Ok(query(statement, id).value(self.conn).await?)
     }
 
     pub(super) async fn is_routine_job(&mut self, job: &Job) -> ApplyResult<bool> {
@@ -52,8 +45,8 @@ impl Apply<'_> {
         if self.is_routine(sql::IS_ROUTINE_SNAPSHOT, snapshot.id.0).await? {
             return Ok(());
         }
-        let object = object(&snapshot.volume_name, &snapshot.name);
-        self.event(Severity::Info, kind, &object, message).await
+        let object = snapshot.object();
+        self.info(kind, &object, message).await
     }
 
     /// Records the start of a maintenance engine, unless it serves a snapshot or a job, which report for themselves.
@@ -68,13 +61,8 @@ impl Apply<'_> {
         } else {
             format!("Node {node} started an offline resync of volume {name}.")
         };
-        self.event(
-            Severity::Info,
-            "healing-started",
-            &Object::new(Kind::Volume, name),
-            &message,
-        )
-        .await
+        self.info("healing-started", &Object::new(Kind::Volume, name), &message)
+            .await
     }
 
     /// Whether the start of the volume's maintenance engine went unrecorded.

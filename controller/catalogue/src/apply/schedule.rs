@@ -1,13 +1,14 @@
 //! Snapshot schedules: their creation, change and deletion, their failures, and pruning.
 
+use sqlx::FromRow;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
-use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyError, ApplyResult, expect_revision};
 use crate::command::{ChangeSchedule, StoredScheduleSpec, Target};
+use crate::db::{Json, query, uuid};
 use crate::feature_version::{BACKUPS, SCHEDULE_CONTROLS, SCHEDULES};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::schedule::{self, MAX_SCHEDULES, Schedule};
 use crate::snapshot::MAX_GROUP_SIZE;
 use crate::{backup, load, sql};
@@ -17,8 +18,7 @@ pub(super) fn object(name: &str) -> Object {
 }
 
 pub(super) fn wrong_state(name: &str, state: impl Into<String>) -> ApplyError {
-    let (object, state) = (object(name), state.into());
-    Rejected::State { object, state }.into()
+    object(name).wrong_state(state)
 }
 
 fn describe_times(spec: &StoredScheduleSpec) -> String {
@@ -68,7 +68,7 @@ impl Apply<'_> {
             } else {
                 return Ok(Outcome::Unchanged);
             };
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists(difference));
         }
         if all.len() >= MAX_SCHEDULES {
             let state = format!(
@@ -98,17 +98,10 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_SCHEDULE)
-            .bind(id.to_string())
-            .bind(name)
-            .bind(json(spec)?)
-            .bind(self.at)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
+        self.run(sql::INSERT_SCHEDULE, (id, name, Json(spec), self.at, self.index))
             .await?;
         let message = format!("Schedule {name} was created and {}.", describe_times(spec));
-        self.event(Severity::Info, "schedule-created", &object, &message)
-            .await?;
+        self.info("schedule-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -117,7 +110,7 @@ impl Apply<'_> {
         let object = object(name);
         self.require_feature_version(SCHEDULE_CONTROLS, &object)?;
         let Some(schedule) = schedule::named(self.conn, name).await? else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         let old = &schedule.spec;
         if old == spec {
@@ -149,20 +142,22 @@ impl Apply<'_> {
         }
         // Past times of the new expression, and those of a pause, are neither due nor missed.
         let is_replanned = old.cron != spec.cron || old.time_zone != spec.time_zone || old.paused;
-        sqlx::query(sql::schedules::CHANGE_SCHEDULE)
-            .bind(json(spec)?)
-            .bind(integer(self.index))
-            .bind(is_replanned.then_some(self.at))
-            .bind(schedule.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::schedules::CHANGE_SCHEDULE,
+            (
+                Json(spec),
+                self.index,
+                is_replanned.then_some(self.at),
+                schedule.id,
+            ),
+        )
+        .await?;
         // The new rules may keep what the old ones let expire.
         if old.retention != spec.retention || old.time_zone != spec.time_zone {
             self.drop_queued_prunes(schedule.id, None).await?;
         }
         let message = format!("Schedule {name} was changed and {}.", describe_times(spec));
-        self.event(Severity::Info, "schedule-changed", &object, &message)
-            .await?;
+        self.info("schedule-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -189,7 +184,7 @@ impl Apply<'_> {
             }
             Target::Volume(_) | Target::Class(_) | Target::Selector(_) | Target::Catalogue => return Ok(()),
         };
-        Err(Rejected::NotFound { object }.into())
+        Err(object.not_found())
     }
 
     /// Checks that a volume of `tenant` may join a schedule through its property. A volume must not appear to be
@@ -201,7 +196,7 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         let found = schedule::named(self.conn, name).await?;
         let schedule = found.filter(|one| one.spec.target != Target::Catalogue);
-        let schedule = schedule.ok_or_else(|| Rejected::NotFound { object: object(name) })?;
+        let schedule = schedule.ok_or_else(|| object(name).not_found())?;
         let Some(remote) = &schedule.spec.remote else {
             return Ok(());
         };
@@ -221,7 +216,7 @@ impl Apply<'_> {
     pub(super) async fn delete_schedule(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = object(name);
         let Some(schedule) = schedule::named(self.conn, name).await? else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, schedule.revision)?;
         if self.dry_run {
@@ -236,24 +231,17 @@ impl Apply<'_> {
             sql::schedules::DELETE_COUNTS,
             sql::DELETE_SCHEDULE,
         ] {
-            sqlx::query(statement)
-                .bind(schedule.id.to_string())
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(statement, schedule.id).await?;
         }
         let message = format!("Schedule {name} was deleted. Its snapshots are kept.");
-        self.event(Severity::Info, "schedule-deleted", &object, &message)
-            .await?;
+        self.info("schedule-deleted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
     /// Loads a schedule that may create and delete snapshots now.
     pub(super) async fn runnable_schedule(&mut self, id: Uuid) -> ApplyResult<Schedule> {
-        let query = sqlx::query_as(sql::SCHEDULE).bind(id.to_string());
-        let found: Option<Schedule> = query.fetch_optional(&mut *self.conn).await?;
-        let schedule = found.ok_or_else(|| Rejected::NotFound {
-            object: object(&id.to_string()),
-        })?;
+        let found: Option<Schedule> = query(sql::SCHEDULE, id).optional(self.conn).await?;
+        let schedule = found.ok_or_else(|| object(&id.to_string()).not_found())?;
         if load::must_retain(self.conn).await? {
             return Err(wrong_state(
                 &schedule.name,
@@ -265,21 +253,15 @@ impl Apply<'_> {
 
     pub(super) async fn record_schedule_failure(
         &mut self,
-        (id, name): (&str, &str),
+        (id, name): (Uuid, &str),
         planned: i64,
         volume: &str,
         reason: &str,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_SCHEDULE_FAILURE)
-            .bind(id)
-            .bind(volume)
-            .bind(planned)
-            .bind(reason)
-            .execute(&mut *self.conn)
+        self.run(sql::SET_SCHEDULE_FAILURE, (id, volume, planned, reason))
             .await?;
         let message = format!("Schedule {name} failed for volume {volume}: {reason}.");
-        self.event(Severity::Warning, "schedule-failed", &object(name), &message)
-            .await
+        self.warn("schedule-failed", &object(name), &message).await
     }
 
     /// Records the failure of a snapshot for the schedule that owns it, if there is one.
@@ -288,22 +270,20 @@ impl Apply<'_> {
         snapshot: SnapshotId,
         reason: &str,
     ) -> ApplyResult<()> {
-        let query = sqlx::query_as(sql::SNAPSHOT_OWNER).bind(snapshot.to_string());
-        let owner: Option<(String, String, i64, String)> = query.fetch_optional(&mut *self.conn).await?;
-        let Some((id, name, planned, volume)) = owner else {
+        let Some(owner) = query(sql::SNAPSHOT_OWNER, snapshot)
+            .optional_row(self.conn)
+            .await?
+        else {
             return Ok(());
         };
-        self.record_schedule_failure((&id, &name), planned, &volume, reason)
+        let (_, name, planned, volume) = <(String, String, i64, String)>::from_row(&owner)?;
+        self.record_schedule_failure((uuid(&owner, "id")?, &name), planned, &volume, reason)
             .await
     }
 
     /// Clears the failures that a ready snapshot makes up for.
     pub(super) async fn clear_schedule_failures(&mut self, snapshot: SnapshotId) -> ApplyResult<()> {
-        sqlx::query(sql::CLEAR_SCHEDULE_FAILURES)
-            .bind(snapshot.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::CLEAR_SCHEDULE_FAILURES, snapshot).await
     }
 
     /// Deletes the expired snapshots in the series of `after`. The proposer's list may be out of date, so
@@ -318,10 +298,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let query = sqlx::query(sql::END_PRUNE)
-            .bind(after.to_string())
-            .bind(id.to_string());
-        if query.execute(&mut *self.conn).await?.rows_affected() == 0 {
+        if query(sql::END_PRUNE, (after, id)).execute(self.conn).await? == 0 {
             return Ok(Outcome::Unchanged);
         }
         let series = schedule::series_of(self.conn, after).await?;

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::{Apply, ApplyResult};
 use crate::backup::Job;
 use crate::command::{JobEnd, JobResult};
+use crate::db::query;
 use crate::feature_version::SCHEDULE_CONTROLS;
 use crate::schedule::{self, Schedule};
 use crate::sql::schedules as sql;
@@ -21,10 +22,8 @@ impl Apply<'_> {
         if schedule.spec.full_every == 0 {
             return Ok(false);
         }
-        let incremental: Option<u64> = sqlx::query_scalar(sql::INCREMENTAL_COUNT)
-            .bind(volume.to_string())
-            .bind(schedule.id.to_string())
-            .fetch_optional(&mut *self.conn)
+        let incremental: Option<u64> = query(sql::INCREMENTAL_COUNT, (volume, schedule.id))
+            .optional_value(self.conn)
             .await?;
         Ok(incremental.unwrap_or(0) + 1 >= u64::from(schedule.spec.full_every))
     }
@@ -46,11 +45,8 @@ impl Apply<'_> {
         let (Some(schedule), Task::Backup(new), None) = (schedule, &job.task, &end.result.error) else {
             return Ok(false);
         };
-        let unverified: u64 = sqlx::query_scalar(sql::COUNT_BACKUP)
-            .bind(new.volume_id.to_string())
-            .bind(schedule.id.to_string())
-            .bind(new.full)
-            .fetch_one(&mut *self.conn)
+        let unverified: u64 = query(sql::COUNT_BACKUP, (new.volume_id, schedule.id, new.full))
+            .value(self.conn)
             .await?;
         let is_due = (1..=unverified).contains(&u64::from(schedule.spec.verify_every));
         if is_due && !self.queue_verification(&job.remote, new, end).await? {
@@ -60,8 +56,9 @@ impl Apply<'_> {
             return Ok(true);
         }
         // The expired backup may belong to the last complete group.
-        let query = sqlx::query_scalar(sql::HAS_FAILED_JOB).bind(schedule.id.to_string());
-        let has_failed: bool = query.bind(&new.backup.name).fetch_one(&mut *self.conn).await?;
+        let has_failed: bool = query(sql::HAS_FAILED_JOB, (schedule.id, &new.backup.name))
+            .value(self.conn)
+            .await?;
         Ok(!has_failed)
     }
 
@@ -73,22 +70,18 @@ impl Apply<'_> {
         end: &JobEnd,
     ) -> ApplyResult<bool> {
         let Some(run) = &new.run else { return Ok(false) };
-        let schedule = run.schedule_id.to_string();
-        let query = sqlx::query_scalar(sql::IS_VERIFYING).bind(new.volume_id.to_string());
-        let is_verifying: bool = query.bind(&schedule).fetch_one(&mut *self.conn).await?;
+        let schedule = run.schedule_id;
+        let is_verifying: bool = query(sql::IS_VERIFYING, (new.volume_id, schedule))
+            .value(self.conn)
+            .await?;
         // Verifications that take longer than the interval must not pile up.
         if is_verifying {
             return Ok(false);
         }
         let Some(mut record) = end.record.clone() else {
             let reason = "its backup was not verified, because the node's satellite is too old; upgrade the satellites";
-            self.record_schedule_failure(
-                (&schedule, &run.schedule),
-                run.planned,
-                &new.backup.volume,
-                reason,
-            )
-            .await?;
+            self.record_schedule_failure((schedule, &run.schedule), run.planned, &new.backup.volume, reason)
+                .await?;
             return Ok(false);
         };
         // The catalogue decides which backup and run the job belongs to, not the node.
@@ -97,11 +90,7 @@ impl Apply<'_> {
         let id = Uuid::from_u128(end.id.as_u128() ^ 1 << 17);
         self.insert_backup_job((id, remote), &Task::Verify(record))
             .await?;
-        sqlx::query(sql::OWN_JOB)
-            .bind(&schedule)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::OWN_JOB, (schedule, id)).await?;
         Ok(true)
     }
 
@@ -111,21 +100,19 @@ impl Apply<'_> {
             return Ok(());
         };
         // A user's verification or restore of a scheduled backup has the same description.
-        let query = sqlx::query_scalar(sql::IS_SCHEDULED_JOB).bind(job.id.to_string());
-        let is_scheduled: bool = query.fetch_one(&mut *self.conn).await?;
+        let is_scheduled: bool = query(sql::IS_SCHEDULED_JOB, job.id).value(self.conn).await?;
         let Some(schedule) = self.schedule_of(Some(run)).await?.filter(|_| is_scheduled) else {
             return Ok(());
         };
-        let id = schedule.id.to_string();
+        let id = schedule.id;
         match (&job.task, &result.error) {
             (Task::Verify(_), None) => {
-                let query = sqlx::query(sql::COUNT_VERIFICATION).bind(backup.volume_id.to_string());
-                query.bind(&id).execute(&mut *self.conn).await?;
+                self.run(sql::COUNT_VERIFICATION, (backup.volume_id, id)).await?;
                 Ok(())
             }
             (Task::Verify(_), Some(error)) => {
                 let reason = format!("the verification of backup {} failed: {error}", job.backup);
-                self.record_schedule_failure((&id, &schedule.name), run.planned, &job.backup.volume, &reason)
+                self.record_schedule_failure((id, &schedule.name), run.planned, &job.backup.volume, &reason)
                     .await?;
                 let volume = (!schedule.spec.group).then_some(backup.volume_id);
                 self.drop_queued_prunes(schedule.id, volume).await
@@ -141,11 +128,6 @@ impl Apply<'_> {
         schedule: Uuid,
         volume: Option<Uuid>,
     ) -> ApplyResult<()> {
-        let query = sqlx::query(sql::DROP_QUEUED_PRUNES).bind(schedule.to_string());
-        query
-            .bind(volume.map(|id| id.to_string()))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::DROP_QUEUED_PRUNES, (schedule, volume)).await
     }
 }

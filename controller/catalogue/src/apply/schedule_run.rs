@@ -8,10 +8,11 @@ use stor_backup::Run;
 use uuid::Uuid;
 
 use super::schedule::{group_too_large, object, wrong_state};
-use super::{Apply, ApplyError, ApplyResult, Severity, json};
+use super::{Apply, ApplyError, ApplyResult};
 use crate::command::{NewSnapshot, RunBatch, ScheduleRun, StartScheduleRun, Target};
+use crate::db::{Json, query};
 use crate::feature_version::{BACKUP_CHECKS, SCHEDULE_CONTROLS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
 use crate::schedule::{self, Schedule};
 use crate::snapshot::MAX_GROUP_SIZE;
@@ -54,16 +55,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::START_SCHEDULE_RUN)
-            .bind(json(run)?)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::START_SCHEDULE_RUN, (Json(run), id)).await?;
         let object = object(name);
         if run.missed_since.is_some() {
             let message = format!("Schedule {name} missed at least one run. Only the latest run is made.");
-            self.event(Severity::Warning, "schedule-missed", &object, &message)
-                .await?;
+            self.warn("schedule-missed", &object, &message).await?;
         }
         // A schedule that runs every minute would displace all other events within a week.
         let is_same_day =
@@ -75,8 +71,7 @@ impl Apply<'_> {
             "Schedule {name} started to take the snapshots named {}.",
             run.snapshot_name
         );
-        self.event(Severity::Info, "schedule-started", &object, &message)
-            .await?;
+        self.info("schedule-started", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -91,7 +86,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let id = schedule.id.to_string();
+        let id = schedule.id;
         let mut group = Vec::new();
         for (volume, snapshot) in &batch.volumes {
             // The schedule resumes with a promotion.
@@ -117,16 +112,13 @@ impl Apply<'_> {
             self.run_or_record_failure(&schedule, run.planned, &group).await?;
         }
         let reached = batch.volumes.last().map_or(&batch.after, |(volume, _)| volume);
-        sqlx::query(sql::SET_SCHEDULE_CURSOR)
-            .bind((!batch.is_last).then_some(reached))
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_SCHEDULE_CURSOR,
+            ((!batch.is_last).then_some(reached), id),
+        )
+        .await?;
         if batch.is_last && schedule.spec.target != Target::Catalogue {
-            sqlx::query(sql::DELETE_UNCOVERED_FAILURES)
-                .bind(&id)
-                .bind(run.planned)
-                .execute(&mut *self.conn)
+            self.run(sql::DELETE_UNCOVERED_FAILURES, (id, run.planned))
                 .await?;
         }
         Ok(Outcome::Changed)
@@ -155,9 +147,9 @@ impl Apply<'_> {
         let ApplyError::Rejected(rejected) = error else {
             return Err(error);
         };
-        let (id, reason) = (schedule.id.to_string(), rejected.to_string());
+        let (id, reason) = (schedule.id, rejected.to_string());
         for new in group {
-            self.record_schedule_failure((&id, &schedule.name), planned, &new.volume, &reason)
+            self.record_schedule_failure((id, &schedule.name), planned, &new.volume, &reason)
                 .await?;
         }
         Ok(())
@@ -195,11 +187,7 @@ impl Apply<'_> {
             self.create_snapshots(first.id.0, group).await?;
         }
         for (new, volume) in group.iter().zip(volumes) {
-            sqlx::query(sql::OWN_SNAPSHOT)
-                .bind(schedule.id.to_string())
-                .bind(planned)
-                .bind(new.id.to_string())
-                .execute(&mut *self.conn)
+            self.run(sql::OWN_SNAPSHOT, (schedule.id, planned, new.id))
                 .await?;
             if let Some(remote) = &schedule.spec.remote {
                 let full = self.is_full_due(schedule, volume).await?;
@@ -249,12 +237,12 @@ impl Apply<'_> {
             self.require_earlier_run_finished((volume.row.volume.0, &new.volume), schedule.id)
                 .await?;
         }
-        let (is_name_used, is_busy): (bool, bool) = sqlx::query_as(sql::SCHEDULED_SNAPSHOT_CONFLICTS)
-            .bind(volume.row.volume.to_string())
-            .bind(&new.name)
-            .bind(schedule.id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let (is_name_used, is_busy): (bool, bool) = query(
+            sql::SCHEDULED_SNAPSHOT_CONFLICTS,
+            (volume.row.volume, &new.name, schedule.id),
+        )
+        .one(self.conn)
+        .await?;
         if is_name_used || is_busy {
             let state = if is_name_used {
                 format!(
@@ -264,8 +252,7 @@ impl Apply<'_> {
             } else {
                 "is still creating the snapshot of an earlier run".to_owned()
             };
-            let object = Object::new(Kind::Volume, &new.volume);
-            return Err(Rejected::State { object, state }.into());
+            return Err(Object::new(Kind::Volume, &new.volume).wrong_state(state));
         }
         Ok(volume.row.volume.0)
     }

@@ -5,14 +5,14 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::scrub::{Finding, ScrubReport};
 use stor_replication::volume_row::{Change, Rejection, SyncState};
 
+use super::guards::Intent;
 use super::view_change::view_rejected;
 use super::{Apply, ApplyResult, Severity};
 use crate::checksums::ChecksumPhase;
 use crate::command::StartScrub;
 use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES, VERDICTS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::row::{Volume, VolumePhase};
+use crate::outcome::Outcome;
+use crate::row::Volume;
 use crate::scrub::{Scrub, ScrubPhase, format_extents};
 use crate::sql;
 
@@ -24,19 +24,8 @@ impl Apply<'_> {
     /// or `accept` restarts it, because they also apply to extents that were already found.
     pub(super) async fn start_scrub(&mut self, args: &StartScrub, accept: bool) -> ApplyResult {
         let (name, repair, rate) = (&args.volume, args.repair, args.rate);
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
-        let volume = self.require_verified(volume.row.volume).await?;
-        if volume.phase != VolumePhase::Available {
-            let state = match volume.phase {
-                VolumePhase::Creating => "is still being created",
-                VolumePhase::Available | VolumePhase::Deleting => "is being deleted",
-            };
-            let state = state.to_owned();
-            return Err(Rejected::State { object, state }.into());
-        }
+        let (volume, _) = self.volume_to_change(name, None).await?;
+        volume.ensure_may(Intent::Scrub)?;
         let prefer = args
             .prefer
             .as_ref()
@@ -53,18 +42,14 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let id = volume.row.volume.to_string();
         if running.is_some_and(|running| {
             (prefer.is_none() || running.prefer == prefer) && (running.accept || !accept)
         }) {
-            sqlx::query(sql::CHANGE_SCRUB)
-                .bind(repair)
-                .bind(prefer.map(|replica| replica.0))
-                .bind(integer(rate))
-                .bind(accept)
-                .bind(&id)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::CHANGE_SCRUB,
+                (repair, prefer, rate, accept, volume.row.volume),
+            )
+            .await?;
         } else {
             self.begin_scrub(&volume, args, accept, 0).await?;
             if volume.has_checksums() {
@@ -89,30 +74,29 @@ impl Apply<'_> {
             .map(|node| replica_on(volume, node))
             .transpose()?;
         let inherited = volume.scrub.as_ref().map_or(0, Scrub::mismatches).max(mismatches);
-        sqlx::query(sql::BEGIN_SCRUB)
-            .bind(volume.row.volume.to_string())
-            .bind(args.scheduled)
-            .bind(args.repair)
-            .bind(prefer.map(|replica| replica.0))
-            .bind(integer(args.rate))
-            .bind(self.at)
-            .bind((self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited))
-            .bind(accept)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::BEGIN_SCRUB,
+            (
+                volume.row.volume,
+                args.scheduled,
+                args.repair,
+                prefer,
+                args.rate,
+                self.at,
+                (self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited),
+                accept,
+            ),
+        )
+        .await?;
         let cause = if args.scheduled { " as scheduled" } else { "" };
         let message = format!("A scrub of volume {} started{cause}.", volume.name);
-        let object = Object::new(Kind::Volume, &volume.name);
-        self.event(Severity::Info, "scrub-started", &object, &message)
-            .await
+        let object = volume.object();
+        self.info("scrub-started", &object, &message).await
     }
 
     /// Ends the running scrub, on request or because it is `overdue`.
     pub(super) async fn end_scrub(&mut self, name: &str, run: Option<u64>, overdue: bool) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, object) = self.volume_to_change(name, None).await?;
         let running = volume.scrub.as_ref().filter(|scrub| scrub.is_running());
         // The snapshots may take longer than the replicas.
         let snapshots = if run.is_none() {
@@ -144,10 +128,7 @@ impl Apply<'_> {
 
     /// Marks the open findings as acknowledged.
     pub(super) async fn acknowledge_scrub(&mut self, name: &str) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, _) = self.volume_to_change(name, None).await?;
         if volume.scrub.as_ref().is_none_or(|scrub| scrub.open == 0) && volume.damage.inherited_from.is_none()
         {
             return Ok(Outcome::Unchanged);
@@ -155,10 +136,7 @@ impl Apply<'_> {
         if !self.dry_run {
             self.change_damage(&volume, |damage| damage.inherited_from = None)
                 .await?;
-            sqlx::query(sql::CLOSE_FINDINGS)
-                .bind(volume.row.volume.to_string())
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::CLOSE_FINDINGS, volume.row.volume).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -189,7 +167,7 @@ impl Apply<'_> {
         report: &ScrubReport,
     ) -> ApplyResult<()> {
         let Some(scrub) = &volume.scrub else { return Ok(()) };
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         let request = scrub.request();
         let repairs = |finding: &Finding| request.is_some_and(|request| request.should_repair(finding));
         let minority = || {
@@ -204,17 +182,20 @@ impl Apply<'_> {
         let without_quorum = minority().count() as u64 - last_copy;
         let found = report.findings.len() as u64;
         let unreadable = report.findings.iter().filter(|one| one.mismatched.is_empty());
-        sqlx::query(sql::SCRUB_REPORTED)
-            .bind(integer(report.cursor))
-            .bind(integer(found))
-            .bind(integer(without_quorum))
-            .bind(report.repaired)
-            .bind(report.unrepaired)
-            .bind(integer(unreadable.count() as u64))
-            .bind(integer(last_copy))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SCRUB_REPORTED,
+            (
+                report.cursor,
+                found,
+                without_quorum,
+                report.repaired,
+                report.unrepaired,
+                unreadable.count() as u64,
+                last_copy,
+                volume.row.volume,
+            ),
+        )
+        .await?;
         self.record_scrub_damage(volume, report).await?;
         let room = if self.feature_version >= VERDICTS {
             MAX_LISTED_FINDINGS.saturating_sub(scrub.found as usize)
@@ -228,7 +209,7 @@ impl Apply<'_> {
                 "scrub-mismatch"
             };
             let message = describe_finding(volume, finding, repairs(finding), scrub.repair);
-            self.event(Severity::Warning, kind, &object, &message).await?;
+            self.warn(kind, &object, &message).await?;
         }
         if report.unrepaired > 0 && scrub.repair && room > 0 {
             let message = format!(
@@ -236,8 +217,7 @@ impl Apply<'_> {
                 volume.name,
                 format_extents(u64::from(report.unrepaired))
             );
-            self.event(Severity::Warning, "scrub-not-mended", &object, &message)
-                .await?;
+            self.warn("scrub-not-mended", &object, &message).await?;
         }
         let Some(end) = report.end else { return Ok(()) };
         let scrub = Scrub {
@@ -272,31 +252,20 @@ impl Apply<'_> {
             .await?;
         }
         if self.feature_version >= CHECKSUMS && report.findings.iter().any(|one| !one.mismatched.is_empty()) {
-            sqlx::query(sql::damage::SUSPECT_SNAPSHOTS)
-                .bind(volume.row.volume.to_string())
-                .execute(&mut *self.conn)
+            self.run(sql::damage::SUSPECT_SNAPSHOTS, volume.row.volume)
                 .await?;
         }
         Ok(())
     }
 
     async fn close_scrub(&mut self, volume: &Volume, phase: ScrubPhase) -> ApplyResult<()> {
-        sqlx::query(sql::END_SCRUB)
-            .bind(phase.word())
-            .bind(self.at)
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::END_SCRUB, (phase.word(), self.at, volume.row.volume))
+            .await
     }
 
     /// Deletes the scrub record of a deleted volume.
     pub(super) async fn delete_scrub(&mut self, volume: VolumeId) -> ApplyResult<()> {
-        sqlx::query(sql::DELETE_SCRUB)
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::DELETE_SCRUB, volume).await
     }
 
     async fn touch_owner(&mut self, volume: &Volume) -> ApplyResult<()> {
@@ -348,9 +317,8 @@ fn replica_on(volume: &Volume, node: &str) -> ApplyResult<ReplicaId> {
     let mut replicas = volume.row.replicas.iter();
     let found = replicas.find(|(_, member)| member.node == node && member.state == SyncState::InSync);
     let Some((replica, _)) = found else {
-        let object = Object::new(Kind::Volume, &volume.name);
-        let state = format!("has no in-sync replica on node {node:?}");
-        return Err(Rejected::State { object, state }.into());
+        let object = volume.object();
+        return Err(object.wrong_state(format!("has no in-sync replica on node {node:?}")));
     };
     Ok(*replica)
 }

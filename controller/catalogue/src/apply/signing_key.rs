@@ -2,11 +2,9 @@
 
 use stor_attach_token::PublicKey;
 
-use super::{Apply, ApplyResult, Severity};
-use crate::load;
+use super::{Apply, ApplyResult};
 use crate::outcome::{Kind, Object, Outcome};
-use crate::query::integer;
-use crate::sql;
+use crate::{load, sql};
 
 /// Maximum number of retired keys that are kept. A token signed with a retired key can still reopen its epoch
 /// after a connection failure, until the token is renewed. Renewal takes minutes, so the limit only matters
@@ -30,21 +28,13 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::RETIRE_SIGNING_KEYS)
-            .bind(integer(controller))
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::ADD_SIGNING_KEY)
-            .bind(key.to_string())
-            .bind(integer(controller))
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
+        self.run(sql::RETIRE_SIGNING_KEYS, controller).await?;
+        self.run(sql::ADD_SIGNING_KEY, (key.to_string(), controller, self.index))
             .await?;
         self.signing_keys_changed().await?;
         let object = Object::new(Kind::Controller, name);
         let message = format!("Controller {name} signs attach tokens with key {}.", key.id());
-        self.event(Severity::Info, "signing-key-added", &object, &message)
-            .await?;
+        self.info("signing-key-added", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -59,24 +49,14 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::RETIRE_SIGNING_KEYS)
-            .bind(integer(controller))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::RETIRE_SIGNING_KEYS, controller).await?;
         self.signing_keys_changed().await?;
         Ok(Outcome::Changed)
     }
 
     /// Trims the retired keys and notifies all nodes, because every node that serves replicas needs the keys.
     async fn signing_keys_changed(&mut self) -> ApplyResult<()> {
-        sqlx::query(sql::TRIM_SIGNING_KEYS)
-            .bind(integer(MAX_RETIRED_KEYS))
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::TOUCH_NODES)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::TRIM_SIGNING_KEYS, MAX_RETIRED_KEYS).await?;
+        self.run(sql::TOUCH_NODES, self.index).await
     }
 }

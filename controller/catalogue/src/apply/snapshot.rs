@@ -9,19 +9,15 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, SnapshotFailReason};
 use uuid::Uuid;
 
-use super::deferred_delete::ensure_not_deleted;
+use super::guards::Intent;
 use super::node::count;
-use super::recovery::ensure_verified;
-use super::restore_in_place::ensure_consistent;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::NewSnapshot;
 use crate::feature_version::FREEZE;
-use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
-use crate::row::{ReplicaPhase, Volume, VolumePhase};
+use crate::row::{ReplicaPhase, Volume};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
-use crate::sql;
+use crate::{load, sql};
 
 /// Maximum number of snapshots per volume. Each one needs a file per replica and an entry in the nodes'
 /// desired state.
@@ -48,8 +44,7 @@ impl Apply<'_> {
                     "has reached the limit of {}",
                     count(snapshots.len() as u64, "snapshot")
                 );
-                let object = Object::new(Kind::Volume, &new.volume);
-                return Err(Rejected::State { object, state }.into());
+                return Err(Object::new(Kind::Volume, &new.volume).wrong_state(state));
             }
             volumes.push(volume);
         }
@@ -58,12 +53,9 @@ impl Apply<'_> {
         }
         if existing > 0 {
             let first = requested.first().map_or("?", |new| new.name.as_str());
-            let state =
-                "already exists for some of these volumes, so the group would not capture a single point \
-                 in time"
-                    .into();
-            let object = Object::new(Kind::Snapshot, first);
-            return Err(Rejected::State { object, state }.into());
+            let state = "already exists for some of these volumes, so the group would not capture a single point \
+                 in time";
+            return Err(Object::new(Kind::Snapshot, first).wrong_state(state));
         }
         let mut per_tenant = BTreeMap::<&String, u64>::new();
         for tenant in volumes.iter().filter_map(|volume| volume.spec.tenant.as_ref()) {
@@ -71,8 +63,7 @@ impl Apply<'_> {
         }
         for (name, added) in per_tenant {
             if let Some(reason) = self.require_tenant(name).await?.snapshot_quota_violation(added) {
-                let object = Object::new(Kind::Tenant, name);
-                return Err(Rejected::Quota { object, reason }.into());
+                return Err(Object::new(Kind::Tenant, name).over_quota(reason));
             }
         }
         if self.dry_run {
@@ -85,20 +76,9 @@ impl Apply<'_> {
     }
 
     pub(super) async fn source_volume(&mut self, new: &NewSnapshot) -> ApplyResult<Volume> {
-        let object = Object::new(Kind::Volume, &new.volume);
-        let found = self.volume_named(&new.volume).await?;
-        let volume = found.ok_or_else(|| Rejected::NotFound {
-            object: object.clone(),
-        })?;
-        ensure_verified(&volume)?;
-        ensure_not_deleted(&volume)?;
-        let state = match volume.phase {
-            VolumePhase::Available => return ensure_consistent(&volume).map(|()| volume),
-            VolumePhase::Creating => "is still being created",
-            VolumePhase::Deleting => "is being deleted",
-        };
-        let state = state.to_owned();
-        Err(Rejected::State { object, state }.into())
+        let (volume, _) = self.volume_to_change(&new.volume, None).await?;
+        volume.ensure_may(Intent::Snapshot)?;
+        Ok(volume)
     }
 
     pub(super) async fn insert_snapshot(
@@ -113,20 +93,22 @@ impl Apply<'_> {
                 self.begin_removal(&old).await?;
             }
         }
-        let id = new.id.to_string();
-        sqlx::query(sql::INSERT_SNAPSHOT)
-            .bind(&id)
-            .bind(volume.row.volume.to_string())
-            .bind(&volume.name)
-            .bind(&new.name)
-            .bind(integer(volume.row.size))
-            .bind(group.to_string())
-            .bind(integer(self.index))
-            .bind(self.at)
-            .bind(integer(self.index))
-            .bind(&volume.spec.tenant)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_SNAPSHOT,
+            (
+                new.id,
+                volume.row.volume,
+                &volume.name,
+                &new.name,
+                volume.row.size,
+                group,
+                self.index,
+                self.at,
+                self.index,
+                &volume.spec.tenant,
+            ),
+        )
+        .await?;
         for (replica, location) in &volume.locations {
             if location.phase == ReplicaPhase::Ready {
                 self.insert_snapshot_replica(new.id, volume, *replica).await?;
@@ -150,11 +132,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::COMMIT_SNAPSHOTS)
-            .bind(integer(self.index))
-            .bind(group.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::COMMIT_SNAPSHOTS, (self.index, group)).await?;
         for snapshot in &all {
             self.touch_snapshot(snapshot).await?;
         }
@@ -178,9 +156,8 @@ impl Apply<'_> {
             self.set_snapshot(snapshot, SnapshotPhase::Failed, reason).await?;
             self.remove_snapshot_replicas(snapshot).await?;
             let message = format!("Snapshot {} failed: {reason}.", snapshot.full_name());
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            self.event(Severity::Warning, "snapshot-failed", &object, &message)
-                .await?;
+            let object = snapshot.object();
+            self.warn("snapshot-failed", &object, &message).await?;
             self.report_failure_to_schedule(snapshot.id, reason).await?;
         }
         Ok(())
@@ -320,17 +297,16 @@ impl Apply<'_> {
     pub(super) async fn delete_snapshot(&mut self, id: SnapshotId, expect: Option<u64>) -> ApplyResult {
         let found = snapshot::snapshot(self.conn, id).await?;
         let Some(snapshot) = found.filter(|snapshot| self.can_see(snapshot.tenant.as_deref())) else {
-            let object = Object::new(Kind::Snapshot, id.to_string());
-            return Err(Rejected::NotFound { object }.into());
+            return Err(Object::new(Kind::Snapshot, id.to_string()).not_found());
         };
         if snapshot.phase == SnapshotPhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
-        let object = object(&snapshot.volume_name, &snapshot.name);
+        let object = snapshot.object();
         expect_revision(&object, expect, snapshot.revision)?;
         self.ensure_snapshot_unused(&snapshot).await?;
         if let Some(by) = self.overwrite_use(&snapshot).await?.map(str::to_owned) {
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(by));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -348,19 +324,18 @@ impl Apply<'_> {
     }
 
     pub(super) async fn ensure_snapshot_unused(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
-        let (id, object) = (snapshot.id, object(&snapshot.volume_name, &snapshot.name));
+        let (id, object) = (snapshot.id, snapshot.object());
         let users = snapshot::count_dependents(self.conn, id).await?;
         if users > 0 {
             let by = format!(
                 "it is the source of {} still being created",
                 count(users, "replica")
             );
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(by));
         }
 
         if let Some(job) = self.unfinished_backup(snapshot.volume.0, Some(id), None).await? {
-            let by = format!("backup job {job} uploads it");
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("backup job {job} uploads it")));
         }
         Ok(())
     }
@@ -384,10 +359,7 @@ impl Apply<'_> {
             );
             self.snapshot_event(&snapshot, "snapshot-deleted", &message)
                 .await?;
-            sqlx::query(sql::DELETE_SNAPSHOT)
-                .bind(snapshot.id.to_string())
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_SNAPSHOT, snapshot.id).await?;
         }
         Ok(())
     }
@@ -399,8 +371,7 @@ impl Apply<'_> {
         let live = all.iter().filter(|snapshot| snapshot.is_live()).count();
         if live > 0 {
             let by = format!("it has {}", count(live as u64, "snapshot"));
-            let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(volume.object().in_use(by));
         }
         Ok(all)
     }
@@ -420,18 +391,16 @@ impl Apply<'_> {
     /// completed long ago, so they are marked as failed and their data is neither recreated nor removed until
     /// a user deletes them.
     pub(super) async fn preserve_pending_snapshots(&mut self) -> ApplyResult<()> {
-        sqlx::query(sql::KEEP_SNAPSHOT_REPLICAS)
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::FAIL_SNAPSHOTS)
-            .bind(
+        self.run(sql::KEEP_SNAPSHOT_REPLICAS, ()).await?;
+        self.run(
+            sql::FAIL_SNAPSHOTS,
+            (
                 "the catalogue was restored from a backup taken while the snapshot was being created; its \
                  replicas may be complete",
-            )
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+                self.index,
+            ),
+        )
+        .await
     }
 
     pub(super) async fn remove_snapshot_replicas(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
@@ -449,14 +418,11 @@ impl Apply<'_> {
         phase: SnapshotPhase,
         reason: &str,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::UPDATE_SNAPSHOT)
-            .bind(phase.word())
-            .bind(reason)
-            .bind(integer(self.index))
-            .bind(snapshot.id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::UPDATE_SNAPSHOT,
+            (phase.word(), reason, self.index, snapshot.id),
+        )
+        .await
     }
 
     pub(super) async fn set_snapshot_replica_phase(
@@ -465,13 +431,8 @@ impl Apply<'_> {
         replica: ReplicaId,
         phase: SnapshotReplicaPhase,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::UPDATE_SNAPSHOT_REPLICA)
-            .bind(phase.word())
-            .bind(id.to_string())
-            .bind(replica.0)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::UPDATE_SNAPSHOT_REPLICA, (phase.word(), id, replica))
+            .await
     }
 
     /// Marks the desired state as changed for the nodes that store the snapshot, and for the volume's owner.

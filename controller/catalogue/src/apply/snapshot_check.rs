@@ -4,13 +4,12 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::volume_row::VolumeRow;
 
 use super::inherited_damage::SCRUB_RATE;
-use super::snapshot::object;
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::checksums::{CheckState, format_sectors};
 use crate::command::{SnapshotChecked, StartScrub};
+use crate::db::{Json, malformed, query};
 use crate::feature_version::VERDICTS;
 use crate::outcome::Outcome;
-use crate::query::{integer, malformed};
 use crate::row::{Volume, VolumePhase};
 use crate::scrub::Scrub;
 use crate::snapshot::{Snapshot, SnapshotReplicaPhase};
@@ -19,12 +18,11 @@ use crate::sql;
 impl Apply<'_> {
     /// Has the nodes verify all snapshots of a volume.
     pub(super) async fn begin_snapshot_checks(&mut self, volume: &Volume, rate: u64) -> ApplyResult<()> {
-        sqlx::query(sql::damage::BEGIN_SNAPSHOT_CHECKS)
-            .bind(integer(self.index))
-            .bind(integer(rate))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::damage::BEGIN_SNAPSHOT_CHECKS,
+            (self.index, rate, volume.row.volume),
+        )
+        .await?;
         self.touch_checking_nodes(volume).await
     }
 
@@ -36,14 +34,11 @@ impl Apply<'_> {
         rate: u64,
     ) -> ApplyResult<()> {
         if self.feature_version >= VERDICTS {
-            sqlx::query(sql::damage::BEGIN_SNAPSHOT_CHECK)
-                .bind(integer(self.index))
-                .bind(integer(rate))
-                .bind(snapshot.volume.to_string())
-                .bind(snapshot.id.to_string())
-                .bind(replica.0)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::damage::BEGIN_SNAPSHOT_CHECK,
+                (self.index, rate, snapshot.volume, snapshot.id, replica),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -59,12 +54,9 @@ impl Apply<'_> {
         if self.feature_version < VERDICTS {
             return Ok(());
         }
-        let id = row.volume.to_string();
+        let id = row.volume;
         if before.row.owner.is_some() && (row.owner.is_none() || row.view.epoch != before.row.view.epoch) {
-            sqlx::query(sql::damage::MARK_REPEATED)
-                .bind(&id)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::damage::MARK_REPEATED, id).await?;
         }
         for left in before
             .row
@@ -73,11 +65,7 @@ impl Apply<'_> {
         {
             if let Some((member, location)) = before.row.replicas.get(&left).zip(before.locations.get(&left))
             {
-                let query = sqlx::query(sql::damage::MARK_OUTDATED).bind(&id);
-                query
-                    .bind(&member.node)
-                    .bind(&location.pool)
-                    .execute(&mut *self.conn)
+                self.run(sql::damage::MARK_OUTDATED, (id, &member.node, &location.pool))
                     .await?;
             }
         }
@@ -87,8 +75,7 @@ impl Apply<'_> {
     /// Tells the volumes that have waited for a check what their sources still lack.
     async fn pass_loss_to_dependents(&mut self, id: SnapshotId) -> ApplyResult<()> {
         let snapshot = self.require_snapshot(id).await?;
-        let query = sqlx::query_as(sql::damage::DEPENDENTS).bind(id.to_string());
-        let dependents: Vec<(String, String)> = query.fetch_all(&mut *self.conn).await?;
+        let dependents: Vec<(String, String)> = query(sql::damage::DEPENDENTS, id).all(self.conn).await?;
         for (volume, sources) in dependents {
             let volume = VolumeId(volume.parse().map_err(|_| malformed("volume", volume))?);
             let sources: Vec<ReplicaId> =
@@ -111,21 +98,15 @@ impl Apply<'_> {
         }
         if !self.dry_run {
             self.touch_checking_nodes(volume).await?;
-            sqlx::query(sql::damage::CANCEL_SNAPSHOT_CHECKS)
-                .bind(volume.row.volume.to_string())
-                .execute(&mut *self.conn)
+            self.run(sql::damage::CANCEL_SNAPSHOT_CHECKS, volume.row.volume)
                 .await?;
         }
         Ok(Outcome::Changed)
     }
 
     async fn touch_checking_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
-        sqlx::query(sql::damage::TOUCH_CHECKING_NODES)
-            .bind(integer(self.index))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::damage::TOUCH_CHECKING_NODES, (self.index, volume.row.volume))
+            .await
     }
 
     /// Has a volume scrubbed whose snapshot is damaged on `node`. The damage may have come from the volume's replica
@@ -165,26 +146,17 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let keyed = |statement: &'static str| {
-            sqlx::query(statement)
-                .bind(args.snapshot.to_string())
-                .bind(args.replica.0)
-        };
-        let query = if args.state == CheckState::default() {
-            keyed(sql::damage::DELETE_SNAPSHOT_CHECK)
+        let (key, state) = ((args.snapshot, args.replica), &args.state);
+        if *state == CheckState::default() {
+            self.run(sql::damage::DELETE_SNAPSHOT_CHECK, key).await?;
         } else {
-            keyed(sql::damage::SET_SNAPSHOT_CHECK)
-                .bind(snapshot.volume.to_string())
-                .bind(integer(self.index))
-                .bind(integer(args.rate))
-                .bind(args.state.pending)
-                .bind(integer(args.state.damaged))
-                .bind(json(&args.state.offsets)?)
-        };
-        query.execute(&mut *self.conn).await?;
+            let found = (state.pending, state.damaged, Json(&state.offsets));
+            let row = (key, snapshot.volume, self.index, args.rate, found);
+            self.run(sql::damage::SET_SNAPSHOT_CHECK, row).await?;
+        }
         self.touch(&copy.node).await?;
 
-        let object = object(&snapshot.volume_name, &snapshot.name);
+        let object = snapshot.object();
         let subject = format!(
             "The replica of snapshot {} on node {}",
             snapshot.full_name(),
@@ -207,28 +179,22 @@ impl Apply<'_> {
             }
         }
         if has_ended && args.unverified && !is_for_clone {
-            sqlx::query(sql::damage::COUNT_UNVERIFIED_SNAPSHOT)
-                .bind(snapshot.volume.to_string())
-                .execute(&mut *self.conn)
+            self.run(sql::damage::COUNT_UNVERIFIED_SNAPSHOT, snapshot.volume)
                 .await?;
         }
         if args.state.damaged > 0 && !was_damaged {
             let message = format!("{subject} is damaged in {}.", format_sectors(args.state.damaged));
-            self.event(Severity::Warning, "snapshot-damaged", &object, &message)
-                .await?;
+            self.warn("snapshot-damaged", &object, &message).await?;
             if is_for_clone {
                 self.suspect_replica(&volume, &copy.node, SCRUB_RATE).await?;
             } else if args.expect.is_none() {
                 self.suspect_replica(&volume, &copy.node, args.rate).await?;
             }
         } else if args.state.damaged == 0 && was_damaged {
-            sqlx::query(sql::damage::COUNT_SNAPSHOT_REPAIR)
-                .bind(snapshot.volume.to_string())
-                .execute(&mut *self.conn)
+            self.run(sql::damage::COUNT_SNAPSHOT_REPAIR, snapshot.volume)
                 .await?;
             let message = format!("{subject} was repaired.");
-            self.event(Severity::Info, "snapshot-repaired", &object, &message)
-                .await?;
+            self.info("snapshot-repaired", &object, &message).await?;
         }
         Ok(Outcome::Changed)
     }

@@ -5,8 +5,7 @@ use uuid::Uuid;
 use super::snapshot::object;
 use super::{Apply, ApplyResult};
 use crate::command::{AdvanceFreeze, FreezePhase, NewSnapshot};
-use crate::outcome::{Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::Outcome;
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
 use crate::sql;
 
@@ -22,8 +21,7 @@ impl Apply<'_> {
                 let existing = snapshot::snapshot_named(self.conn, &new.volume, &new.name).await?;
                 if existing.is_some_and(|one| one.freeze.is_none()) {
                     let object = object(&new.volume, &new.name);
-                    let difference = "it was requested without a freeze".to_owned();
-                    return Err(Rejected::Exists { object, difference }.into());
+                    return Err(object.exists("it was requested without a freeze"));
                 }
             }
         } else if !self.dry_run {
@@ -55,11 +53,7 @@ impl Apply<'_> {
     }
 
     async fn set_freeze(&mut self, snapshot: &Snapshot, phase: FreezePhase) -> ApplyResult<()> {
-        sqlx::query(sql::SET_SNAPSHOT_FREEZE)
-            .bind(phase.word())
-            .bind(integer(self.index))
-            .bind(snapshot.id.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::SET_SNAPSHOT_FREEZE, (phase.word(), self.index, snapshot.id))
             .await?;
         self.touch_snapshot(snapshot).await
     }

@@ -5,10 +5,9 @@
 use stor_replication::ids::{ReplicaId, SnapshotId};
 
 use super::node::count;
-use super::snapshot::object;
-use super::{Apply, ApplyResult, Severity};
+use super::{Apply, ApplyResult};
 use crate::feature_version::{DATA_GUARDS, VERDICTS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{Volume, VolumePhase};
 use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::sql;
@@ -25,8 +24,7 @@ impl Apply<'_> {
         }
         if !volume.locations.contains_key(&replica) || !snapshot.needs_rebuild(&volume, replica) {
             let state = format!("cannot be rebuilt next to replica {replica} at this time");
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            return Err(Rejected::State { object, state }.into());
+            return Err(snapshot.object().wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -68,13 +66,11 @@ impl Apply<'_> {
         else {
             return Ok(());
         };
-        sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
-            .bind(id.to_string())
-            .bind(replica.0)
-            .bind(&member.node)
-            .bind(&location.pool)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_SNAPSHOT_REPLICA,
+            (id, replica, &member.node, &location.pool),
+        )
+        .await?;
         self.touch(&member.node).await
     }
 
@@ -82,7 +78,6 @@ impl Apply<'_> {
     /// replicas may have changed since the proposal.
     pub(super) async fn drop_snapshot_replica(&mut self, id: SnapshotId, replica: ReplicaId) -> ApplyResult {
         let (snapshot, volume) = self.require_snapshot_and_volume(id).await?;
-        let object = || object(&snapshot.volume_name, &snapshot.name);
         let Some(snap_replica) = snapshot
             .replicas
             .get(&replica)
@@ -92,11 +87,7 @@ impl Apply<'_> {
         };
         if !snapshot.is_surplus(&volume, snap_replica) {
             let state = format!("still needs its replica on node {}", snap_replica.node);
-            return Err(Rejected::State {
-                object: object(),
-                state,
-            }
-            .into());
+            return Err(snapshot.object().wrong_state(state));
         }
         let users = snapshot::count_dependents(self.conn, id).await?;
         if users > 0 {
@@ -104,7 +95,7 @@ impl Apply<'_> {
                 "it is the source of {} still being created",
                 count(users, "replica")
             );
-            return Err(Rejected::InUse { object: object(), by }.into());
+            return Err(snapshot.object().in_use(by));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -117,9 +108,7 @@ impl Apply<'_> {
 
     async fn require_snapshot_and_volume(&mut self, id: SnapshotId) -> ApplyResult<(Snapshot, Volume)> {
         let found = snapshot::snapshot(self.conn, id).await?;
-        let snapshot = found.ok_or_else(|| Rejected::NotFound {
-            object: Object::new(Kind::Snapshot, id.to_string()),
-        })?;
+        let snapshot = found.ok_or_else(|| Object::new(Kind::Snapshot, id.to_string()).not_found())?;
         let volume = self.require_volume(snapshot.volume).await?;
         Ok((snapshot, volume))
     }
@@ -168,16 +157,14 @@ impl Apply<'_> {
                 continue;
             }
             if self.feature_version >= VERDICTS {
-                let query = sqlx::query(sql::damage::MARK_COPY).bind(id.to_string());
-                query.bind(replica.0).execute(&mut *self.conn).await?;
+                self.run(sql::damage::MARK_COPY, (id, replica)).await?;
             }
             let message = format!(
                 "The replica of snapshot {} on node {node} was rebuilt.",
                 snapshot.full_name()
             );
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            self.event(Severity::Info, "snapshot-copied", &object, &message)
-                .await?;
+            let object = snapshot.object();
+            self.info("snapshot-copied", &object, &message).await?;
         }
         for (id, replica) in lost {
             changed |= self.snapshot_replica_lost(node, *id, *replica).await?;
@@ -237,9 +224,8 @@ impl Apply<'_> {
             "The replica of snapshot {} on node {node} is missing.",
             snapshot.full_name()
         );
-        let object = object(&snapshot.volume_name, &snapshot.name);
-        self.event(Severity::Warning, "snapshot-copy-lost", &object, &message)
-            .await?;
+        let object = snapshot.object();
+        self.warn("snapshot-copy-lost", &object, &message).await?;
         let reason = format!("its last replica, on node {node}, is missing");
         self.fail_if_no_replica_left(id, &reason).await?;
         Ok(true)
@@ -251,11 +237,7 @@ impl Apply<'_> {
         replica: ReplicaId,
         node: &str,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::DELETE_SNAPSHOT_REPLICA)
-            .bind(id.to_string())
-            .bind(replica.0)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_SNAPSHOT_REPLICA, (id, replica)).await?;
         self.touch(node).await
     }
 
@@ -285,22 +267,13 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         let stored = snapshot::count_replicas_on(self.conn, node, pool).await?;
         if stored > 0 && !force {
-            let by = format!("it holds {} of snapshot data", count(stored, "file"));
-            return Err(Rejected::InUse {
-                object: object.clone(),
-                by,
-            }
-            .into());
+            return Err(object.in_use(format!("it holds {} of snapshot data", count(stored, "file"))));
         }
         if stored == 0 || self.dry_run {
             return Ok(());
         }
         let affected = snapshot::snapshots(self.conn, SnapshotFilter::StoredOn(node, pool)).await?;
-        sqlx::query(sql::DELETE_SNAPSHOT_REPLICAS_ON)
-            .bind(node)
-            .bind(pool)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_SNAPSHOT_REPLICAS_ON, (node, pool)).await?;
         let reason =
             format!("its last replica was on node {node}, whose storage was removed from the cluster");
         for snapshot in affected {
@@ -329,8 +302,7 @@ impl Apply<'_> {
             .await?;
         self.remove_snapshot_replicas(&snapshot).await?;
         let message = format!("Snapshot {} is lost: {reason}.", snapshot.full_name());
-        let object = object(&snapshot.volume_name, &snapshot.name);
-        self.event(Severity::Warning, "snapshot-lost", &object, &message)
-            .await
+        let object = snapshot.object();
+        self.warn("snapshot-lost", &object, &message).await
     }
 }

@@ -3,15 +3,14 @@
 
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-use super::snapshot::object;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision, stale_placement};
 use crate::command::Restore;
+use crate::db::query;
 use crate::feature_version::FAULT_RECOVERY;
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::VolumePhase;
 use crate::snapshot::{self, Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
-use crate::sql;
+use crate::{load, sql};
 
 /// A replica that a restore or rollback will create.
 pub(super) struct PlannedReplica<'a> {
@@ -31,13 +30,10 @@ impl Apply<'_> {
     ) -> ApplyResult<Snapshot> {
         let found = snapshot::snapshot(self.conn, id).await?;
         let found = found.filter(|snapshot| self.can_see(snapshot.tenant.as_deref()));
-        let snapshot = found.ok_or_else(|| Rejected::NotFound {
-            object: Object::new(Kind::Snapshot, id.to_string()),
-        })?;
+        let snapshot = found.ok_or_else(|| Object::new(Kind::Snapshot, id.to_string()).not_found())?;
         if snapshot.phase != SnapshotPhase::Ready {
             let state = format!("is {}", snapshot.phase.word());
-            let object = object(&snapshot.volume_name, &snapshot.name);
-            return Err(Rejected::State { object, state }.into());
+            return Err(snapshot.object().wrong_state(state));
         }
         Ok(snapshot)
     }
@@ -60,15 +56,15 @@ impl Apply<'_> {
                 "it was not restored from snapshot {}, or it was restored with different settings",
                 snapshot.full_name()
             );
-            let object = Object::new(Kind::Volume, &new.name);
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(Object::new(Kind::Volume, &new.name).exists(difference));
         }
         self.reject_foreign_annotation(&new.name).await?;
         self.require_class(new.spec.class.as_deref()).await?;
         // A volume restored from a tenant's snapshot must belong to the same tenant.
         if new.spec.tenant != snapshot.tenant {
-            let reason = "the snapshot and the new volume belong to different tenants".to_owned();
-            return Err(Rejected::PlacementStale { reason }.into());
+            return Err(stale_placement(
+                "the snapshot and the new volume belong to different tenants",
+            ));
         }
         self.check_quota(snapshot.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
@@ -76,18 +72,13 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        let id = new.id.to_string();
         let unformatted = self.snapshot_is_unformatted(snapshot.id).await?;
         self.insert_volume(new, unformatted).await?;
         if let Some(source) = load::volume(self.conn, snapshot.volume).await? {
             self.set_format(new.id, &source.format).await?;
             self.store_checksums(new.id, source.checksums).await?;
         }
-        sqlx::query(sql::SET_VOLUME_SOURCE)
-            .bind(snapshot.id.to_string())
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::SET_VOLUME_SOURCE, (snapshot.id, new.id)).await?;
         self.insert_restored(restore, &snapshot, planned).await?;
         self.record_clone_created(&snapshot, new.id).await?;
         self.pass_damage_to_volume(&snapshot, new.id, snapshot.loss())
@@ -98,26 +89,22 @@ impl Apply<'_> {
             snapshot.full_name()
         );
         let object = Object::new(Kind::Volume, &new.name);
-        self.event(Severity::Info, "volume-created", &object, &message)
-            .await?;
+        self.info("volume-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
     pub(super) async fn retry_restore(&mut self, restore: &Restore, expect: u64) -> ApplyResult {
         let volume = self.require_verified(restore.new.id).await?;
-        let (id, object) = (volume.row.volume, Object::new(Kind::Volume, &volume.name));
+        let (id, object) = (volume.row.volume, volume.object());
         self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
         let snapshot = self.require_snapshot(restore.snapshot).await?;
         let source = snapshot::source_of(self.conn, id).await?;
         if !volume.is_unused() || source != Some(snapshot.id.to_string()) {
             let state = format!("is not being restored from snapshot {}", snapshot.full_name());
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
-        let first: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
-            .bind(id.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let first: u32 = query(sql::NEXT_REPLICA, id).value(self.conn).await?;
         let planned = self.plan_restore(restore, &snapshot, first).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -131,8 +118,7 @@ impl Apply<'_> {
              replica.",
             volume.name
         );
-        self.event(Severity::Info, "restore-retried", &object, &message)
-            .await?;
+        self.info("restore-retried", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -150,14 +136,11 @@ impl Apply<'_> {
         first: u32,
     ) -> ApplyResult<Vec<PlannedReplica<'r>>> {
         let new = &restore.new;
-        let stale = |reason: String| Rejected::PlacementStale { reason };
         let transfer = self.transfers(restore);
         if new.spec.size < snapshot.size || !transfer && restore.sources.iter().all(Option::is_none) {
-            return Err(stale(
-                "the volume is smaller than the snapshot, or no replica can be restored from the snapshot"
-                    .into(),
-            )
-            .into());
+            let reason =
+                "the volume is smaller than the snapshot, or no replica can be restored from the snapshot";
+            return Err(stale_placement(reason));
         }
         let mut planned = Vec::new();
         let replaces = restore.replaces.iter().copied().chain(std::iter::repeat(None));
@@ -182,7 +165,7 @@ impl Apply<'_> {
                         placement.node,
                         snapshot.full_name()
                     );
-                    return Err(stale(reason).into());
+                    return Err(stale_placement(reason));
                 }
             }
             planned.push(PlannedReplica {
@@ -229,22 +212,14 @@ impl Apply<'_> {
         {
             return Ok(*replica);
         }
-        let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
-            .bind(snapshot.volume.to_string())
-            .fetch_one(&mut *self.conn)
-            .await?;
+        let next: u32 = query(sql::NEXT_REPLICA, snapshot.volume).value(self.conn).await?;
         let above_existing = snapshot
             .replicas
             .keys()
             .map(|replica| replica.0.saturating_add(1));
         let replica = ReplicaId(above_existing.fold(next, u32::max));
         self.reserve_replica_number(snapshot.volume, replica).await?;
-        sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
-            .bind(snapshot.id.to_string())
-            .bind(replica.0)
-            .bind(node)
-            .bind(pool)
-            .execute(&mut *self.conn)
+        self.run(sql::INSERT_SNAPSHOT_REPLICA, (snapshot.id, replica, node, pool))
             .await?;
         Ok(replica)
     }
@@ -256,35 +231,19 @@ impl Apply<'_> {
         planned: &[PlannedReplica<'_>],
         check: &[ReplicaId],
     ) -> ApplyResult<()> {
-        let id = volume.to_string();
         for plan in planned {
-            // A replica without a source starts empty and gets a full resync.
-            let insert = match plan.source {
-                Some(_) => sqlx::query(sql::INSERT_REPLICA),
-                None => sqlx::query(sql::INSERT_UNSYNCED_REPLICA),
-            };
-            let insert = insert
-                .bind(&id)
-                .bind(plan.replica.0)
-                .bind(plan.node)
-                .bind(plan.pool);
-            let insert = match plan.source {
-                Some(_) => insert,
-                None => insert.bind(plan.replaces.map(|old| old.0)),
-            };
-            insert.execute(&mut *self.conn).await?;
+            let (key, place) = ((volume, plan.replica), (plan.node, plan.pool));
             if let Some(source) = plan.source {
-                sqlx::query(sql::SET_SOURCE)
-                    .bind(snapshot.id.to_string())
-                    .bind(snapshot.volume.to_string())
-                    .bind(source.0)
-                    .bind(&id)
-                    .bind(plan.replica.0)
-                    .execute(&mut *self.conn)
+                self.run(sql::INSERT_REPLICA, (key, place)).await?;
+                self.run(sql::SET_SOURCE, (snapshot.id, snapshot.volume, source, key))
                     .await?;
                 if check.contains(&source) {
                     self.begin_snapshot_check(snapshot, source, 0).await?;
                 }
+            } else {
+                // A replica without a source starts empty and gets a full resync.
+                self.run(sql::INSERT_UNSYNCED_REPLICA, (key, place, plan.replaces))
+                    .await?;
             }
             self.touch(plan.node).await?;
         }

@@ -1,13 +1,10 @@
-//! Creation, change and deletion of targets, and the guards that reserve their volumes and nodes.
+//! Creation, change and deletion of targets.
 
-use super::deferred_delete::ensure_not_deleted;
-use super::recovery::ensure_verified;
-use super::replica::ensure_available;
-use super::restore_in_place::ensure_consistent;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
+use super::guards::Intent;
+use super::{Apply, ApplyError, ApplyResult, expect_revision};
 use crate::command::{ChangeTarget, DeleteTarget, StoredTargetSpec};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
 use crate::sql;
 use crate::target::{self, Target, TargetPhase};
@@ -15,19 +12,8 @@ use crate::target::{self, Target, TargetPhase};
 /// Maximum number of targets. The leader checks each of them every second.
 const MAX_TARGETS: usize = 256;
 
-/// Rejects a command that would take a volume from its target, also between two gateways. No option overrides it.
-pub(super) fn ensure_not_exported(volume: &Volume) -> ApplyResult<()> {
-    let Some(target) = &volume.target else {
-        return Ok(());
-    };
-    let object = Object::new(Kind::Volume, &volume.name);
-    let state = format!("is exported by target {target}; to release it: storctl target delete {target}");
-    Err(Rejected::State { object, state }.into())
-}
-
 pub(super) fn refusal(name: &str, state: impl Into<String>) -> ApplyError {
-    let (object, state) = (Object::new(Kind::Target, name), state.into());
-    Rejected::State { object, state }.into()
+    Object::new(Kind::Target, name).wrong_state(state)
 }
 
 /// Rejects a new initiator that has another secret in a target with which it must share it.
@@ -56,9 +42,9 @@ fn ensure_secrets_agree(spec: &StoredTargetSpec, before: Option<&Target>, all: &
 impl Apply<'_> {
     pub(super) async fn require_block_target(&mut self, name: &str) -> ApplyResult<Target> {
         let object = Object::new(Kind::Target, name);
-        Ok(target::target(self.conn, name)
+        target::target(self.conn, name)
             .await?
-            .ok_or(Rejected::NotFound { object })?)
+            .ok_or_else(|| object.not_found())
     }
 
     /// Rejects the deletion of a listed node. Another machine could register under its name.
@@ -73,7 +59,7 @@ impl Apply<'_> {
         let (object, name) = (Object::new(Kind::Node, node), &user.spec.name);
         let state =
             format!("is a node of target {name}; to list others: storctl target set {name} --node NODE");
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state(state))
     }
 
     pub(super) async fn create_target(&mut self, spec: &StoredTargetSpec) -> ApplyResult {
@@ -86,8 +72,7 @@ impl Apply<'_> {
             if existing.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "it has other settings".to_owned();
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists("it has other settings"));
         }
         if all.len() >= MAX_TARGETS {
             let state = format!("cannot be created: the cluster has the maximum of {MAX_TARGETS} targets");
@@ -101,12 +86,8 @@ impl Apply<'_> {
             );
             return Err(refusal(name, state));
         }
-        let volume = self.require_verified(spec.volume).await?;
-        ensure_available(&volume)?;
-        ensure_not_deleted(&volume)?;
-        ensure_not_exported(&volume)?;
-        ensure_consistent(&volume)?;
-        ensure_unused(&volume, false)?;
+        let volume = self.require_volume(spec.volume).await?;
+        volume.ensure_may(Intent::Export)?;
         ensure_secrets_agree(spec, None, &all)?;
         self.check_target_nodes(spec, &volume).await?;
         if self.dry_run {
@@ -124,8 +105,7 @@ impl Apply<'_> {
             "Target {name} was created for volume {} at {}.",
             volume.name, spec.ip
         );
-        self.event(Severity::Info, "target-created", &object, &message)
-            .await?;
+        self.info("target-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -184,13 +164,8 @@ impl Apply<'_> {
                 target.revision = self.index;
                 self.store_target(&target).await?;
                 let message = format!("Target {} was changed.", old.name);
-                self.event(
-                    Severity::Info,
-                    "target-changed",
-                    &Object::new(Kind::Target, old.name),
-                    &message,
-                )
-                .await?;
+                self.info("target-changed", &Object::new(Kind::Target, old.name), &message)
+                    .await?;
             }
         }
         Ok(Outcome::Changed)
@@ -205,7 +180,7 @@ impl Apply<'_> {
         )?;
         let volume = self.require_volume(target.spec.volume).await?;
         if !args.force {
-            ensure_verified(&volume)?;
+            volume.ensure_may(Intent::Rely)?;
             if target.phase == TargetPhase::Deleting {
                 return Ok(Outcome::Unchanged);
             }
@@ -224,12 +199,11 @@ impl Apply<'_> {
     }
 
     pub(super) async fn store_target(&mut self, target: &Target) -> ApplyResult<()> {
-        sqlx::query(sql::SET_TARGET)
-            .bind(&target.spec.name)
-            .bind(target.spec.volume.to_string())
-            .bind(json(target)?)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_TARGET,
+            (&target.spec.name, target.spec.volume, Json(target)),
+        )
+        .await?;
         match self.require_volume(target.spec.volume).await?.row.owner {
             Some(gateway) => self.touch(&gateway).await,
             None => Ok(()),
@@ -237,17 +211,9 @@ impl Apply<'_> {
     }
 
     pub(super) async fn remove_target(&mut self, name: &str) -> ApplyResult<()> {
-        sqlx::query(sql::DELETE_TARGET)
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_TARGET, name).await?;
         let message = format!("Target {name} was deleted. Its volume is kept.");
-        self.event(
-            Severity::Info,
-            "target-deleted",
-            &Object::new(Kind::Target, name),
-            &message,
-        )
-        .await
+        self.info("target-deleted", &Object::new(Kind::Target, name), &message)
+            .await
     }
 }

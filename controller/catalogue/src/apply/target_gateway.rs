@@ -1,7 +1,8 @@
 //! Changes of a target's gateway. Each is an ordinary attach or detach, in one transaction with the target's row.
 
+use super::guards::Intent;
 use super::target::refusal;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::{AdvanceTarget, Attach, MoveTarget, Purpose, TargetStep};
 use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
@@ -55,8 +56,7 @@ impl Apply<'_> {
                 self.store_target(&target).await?;
                 self.detach_gateway(volume, false).await?;
                 let message = format!("Target {name} cannot be served: {reason}.");
-                self.event(Severity::Warning, "target-failed", &object, &message)
-                    .await?;
+                self.warn("target-failed", &object, &message).await?;
             }
             (TargetStep::Remove, Deleting) => {
                 self.detach_gateway(volume, true).await?;
@@ -90,13 +90,8 @@ impl Apply<'_> {
         self.detach_gateway(volume, false).await?;
         let name = &target.spec.name;
         let message = format!("Target {name} moves to node {to}: {reason}.");
-        self.event(
-            Severity::Info,
-            "target-moved",
-            &Object::new(Kind::Target, name),
-            &message,
-        )
-        .await?;
+        self.info("target-moved", &Object::new(Kind::Target, name), &message)
+            .await?;
         Ok(Outcome::Changed)
     }
 
@@ -124,6 +119,7 @@ impl Apply<'_> {
             formats: false,
             max_volumes: None,
         };
+        volume.ensure_may(Intent::AttachGateway)?;
         let outcome = self.attach(volume, &attach).await?;
         if self.dry_run {
             return Ok(outcome);
@@ -132,13 +128,8 @@ impl Apply<'_> {
         self.store_target(&target).await?;
         if is_failover {
             let message = format!("Target {name} failed over to node {node}: {reason}.");
-            self.event(
-                Severity::Warning,
-                "target-failed-over",
-                &Object::new(Kind::Target, name),
-                &message,
-            )
-            .await?;
+            self.warn("target-failed-over", &Object::new(Kind::Target, name), &message)
+                .await?;
         }
         Ok(outcome)
     }

@@ -1,14 +1,13 @@
 //! Tenants, the visibility of their objects, and quota enforcement. Quotas are checked here because commands
 //! are applied one at a time, so concurrent requests cannot exceed them.
 
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::{Placement, StoredTenantSpec};
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{Node, Volume};
-use crate::sql;
 use crate::tenant::{self, Tenant};
+use crate::{load, sql};
 
 impl Apply<'_> {
     pub(super) async fn create_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult {
@@ -17,20 +16,14 @@ impl Apply<'_> {
             if found.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "it has different quotas or allowed pools".to_owned();
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists("it has different quotas or allowed pools"));
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
         self.store_tenant(spec).await?;
-        self.event(
-            Severity::Info,
-            "tenant-created",
-            &object,
-            "The tenant was created.",
-        )
-        .await?;
+        self.info("tenant-created", &object, "The tenant was created.")
+            .await?;
         Ok(Outcome::Created)
     }
 
@@ -49,8 +42,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.store_tenant(spec).await?;
-        self.event(
-            Severity::Info,
+        self.info(
             "tenant-changed",
             &object,
             "The tenant's quotas or allowed pools were changed.",
@@ -60,17 +52,19 @@ impl Apply<'_> {
     }
 
     async fn store_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult<()> {
-        sqlx::query(sql::SET_TENANT)
-            .bind(&spec.name)
-            .bind(json(&spec.pools)?)
-            .bind(spec.max_bytes.map(integer))
-            .bind(spec.max_volumes.map(integer))
-            .bind(spec.max_snapshots.map(integer))
-            .bind(self.at)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::SET_TENANT,
+            (
+                &spec.name,
+                Json(&spec.pools),
+                spec.max_bytes,
+                spec.max_volumes,
+                spec.max_snapshots,
+                self.at,
+                self.index,
+            ),
+        )
+        .await
     }
 
     /// Deletes a tenant that has no volumes, snapshots or nodes, and revokes its tokens.
@@ -84,8 +78,7 @@ impl Apply<'_> {
             (found.nodes, "node"),
         ];
         if let Some((count, noun)) = usage.into_iter().find(|(count, _)| *count > 0) {
-            let by = format!("it has {}", super::node::count(count, noun));
-            return Err(Rejected::InUse { object, by }.into());
+            return Err(object.in_use(format!("it has {}", super::node::count(count, noun))));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -95,12 +88,11 @@ impl Apply<'_> {
             sql::DELETE_TENANT_TOKENS,
             sql::DELETE_TENANT_JOIN_TOKENS,
         ] {
-            sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
+            self.run(statement, name).await?;
         }
         self.unmap_tenant(name).await?;
         self.revoke_remotes(name).await?;
-        self.event(
-            Severity::Info,
+        self.info(
             "tenant-deleted",
             &object,
             "The tenant was deleted and its tokens were revoked.",
@@ -111,9 +103,7 @@ impl Apply<'_> {
 
     pub(super) async fn require_tenant(&mut self, name: &str) -> ApplyResult<Tenant> {
         let found = tenant::tenant(self.conn, name).await?;
-        Ok(found.ok_or_else(|| Rejected::NotFound {
-            object: Object::new(Kind::Tenant, name),
-        })?)
+        found.ok_or_else(|| Object::new(Kind::Tenant, name).not_found())
     }
 
     /// Whether objects of `tenant` are visible to the issuer of the command.
@@ -133,9 +123,7 @@ impl Apply<'_> {
         if self.can_see(volume.spec.tenant.as_deref()) {
             return Ok(());
         }
-        let object = Object::new(Kind::Volume, &volume.name);
-        let difference = "the name is already in use".to_owned();
-        Err(Rejected::Exists { object, difference }.into())
+        Err(volume.object().exists("the name is already in use"))
     }
 
     /// Checks that a tenant's quota allows the additional volumes and bytes, and that it may use the pools of
@@ -150,15 +138,14 @@ impl Apply<'_> {
         let found = self.require_tenant(name).await?;
         let object = Object::new(Kind::Tenant, name);
         if let Some(reason) = found.quota_violation(volumes, bytes) {
-            return Err(Rejected::Quota { object, reason }.into());
+            return Err(object.over_quota(reason));
         }
         let pools = &found.spec.pools;
         let foreign = placements
             .iter()
             .find(|placement| !pools.is_empty() && !pools.contains(&placement.pool));
         if let Some(placement) = foreign {
-            let reason = format!("is not allowed to use pool {}", placement.pool);
-            return Err(Rejected::Quota { object, reason }.into());
+            return Err(object.over_quota(format!("is not allowed to use pool {}", placement.pool)));
         }
         Ok(())
     }
@@ -170,7 +157,7 @@ impl Apply<'_> {
             Some(tenant) if volume.spec.tenant.as_ref() != Some(tenant) => {
                 let object = Object::new(Kind::Node, &node.name);
                 let state = format!("belongs to tenant {tenant}, but volume {} does not", volume.name);
-                Err(Rejected::State { object, state }.into())
+                Err(object.wrong_state(state))
             }
             _ => Ok(()),
         }

@@ -9,21 +9,19 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use super::node::count;
 use super::pool::pool_object;
 use super::volume_delete::ensure_deletable;
-use super::{Apply, ApplyError, ApplyResult, Severity};
+use super::{Apply, ApplyError, ApplyResult};
 use crate::command::ForcedDelete;
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{Tombstone, Volume};
-use crate::sql;
+use crate::{load, sql};
 
 /// The rejection for deleting a node or pool that still has tombstones.
-pub(super) fn pending_cleanup(object: Object, tombstones: &[Tombstone]) -> ApplyError {
+pub(super) fn pending_cleanup(object: &Object, tombstones: &[Tombstone]) -> ApplyError {
     let by = format!(
         "cleanup is still pending for {} of deleted volumes",
         count(tombstones.len() as u64, "replica")
     );
-    Rejected::InUse { object, by }.into()
+    object.in_use(by)
 }
 
 impl Apply<'_> {
@@ -33,10 +31,7 @@ impl Apply<'_> {
         expect: Option<u64>,
         force: &ForcedDelete,
     ) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, object) = self.volume_to_change(name, None).await?;
         ensure_deletable(&volume, expect, false, Some(force))?;
         let snapshots = self.ensure_no_live_snapshots(&volume).await?;
         if self.dry_run {
@@ -53,14 +48,12 @@ impl Apply<'_> {
              are able to.",
             nodes.join(", ")
         );
-        self.event(Severity::Warning, "volume-deleted", &object, &message)
-            .await?;
+        self.warn("volume-deleted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
     /// Deletes a volume's rows and creates tombstones for its replicas.
     async fn replace_with_tombstones(&mut self, volume: &Volume, force: &ForcedDelete) -> ApplyResult<()> {
-        let id = volume.row.volume.to_string();
         self.create_tombstones(volume, force).await?;
         for statement in [
             sql::DELETE_REPLICAS,
@@ -68,7 +61,7 @@ impl Apply<'_> {
             sql::DELETE_SCRUB,
             sql::DELETE_VOLUME,
         ] {
-            sqlx::query(statement).bind(&id).execute(&mut *self.conn).await?;
+            self.run(statement, volume.row.volume).await?;
         }
         self.release_previous_state(volume.row.volume).await?;
         self.touch_replica_nodes(volume).await?;
@@ -106,19 +99,21 @@ impl Apply<'_> {
             .locations
             .get(&replica)
             .map_or("", |location| location.pool.as_str());
-        sqlx::query(sql::INSERT_TOMBSTONE)
-            .bind(volume.row.volume.to_string())
-            .bind(replica.0)
-            .bind(&volume.name)
-            .bind(&member.node)
-            .bind(pool)
-            .bind(integer(volume.row.size))
-            .bind(volume.row.lineage.to_string())
-            .bind(allocated.map(integer))
-            .bind(self.at)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_TOMBSTONE,
+            (
+                volume.row.volume,
+                replica,
+                &volume.name,
+                &member.node,
+                pool,
+                volume.row.size,
+                volume.row.lineage,
+                allocated,
+                self.at,
+            ),
+        )
+        .await
     }
 
     /// Removes a tombstone after its node has deleted the replica. Returns whether the tombstone existed.
@@ -139,8 +134,7 @@ impl Apply<'_> {
             tombstone.name
         );
         let object = Object::new(Kind::Volume, &tombstone.name);
-        self.event(Severity::Info, "replica-removed-late", &object, &message)
-            .await?;
+        self.info("replica-removed-late", &object, &message).await?;
         Ok(true)
     }
 
@@ -161,23 +155,14 @@ impl Apply<'_> {
             self.remove_tombstone(tombstone).await?;
             let Tombstone { name, node, pool, .. } = tombstone;
             let message = format!("Files of the deleted volume {name} remain in pool {pool} on node {node}.");
-            self.event(
-                Severity::Warning,
-                "replica-left-behind",
-                &pool_object(pool, node),
-                &message,
-            )
-            .await?;
+            self.warn("replica-left-behind", &pool_object(pool, node), &message)
+                .await?;
         }
         Ok(())
     }
 
     async fn remove_tombstone(&mut self, tombstone: &Tombstone) -> ApplyResult<()> {
-        sqlx::query(sql::DELETE_TOMBSTONE)
-            .bind(tombstone.volume.to_string())
-            .bind(tombstone.replica.0)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::DELETE_TOMBSTONE, (tombstone.volume, tombstone.replica))
+            .await
     }
 }

@@ -3,11 +3,11 @@
 use stor_api::transfer::{IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, is_padded};
 use uuid::Uuid;
 
-use super::recovery::ensure_verified;
-use super::{Apply, ApplyResult, Severity};
+use super::guards::Intent;
+use super::{Apply, ApplyResult};
 use crate::command::{NewSnapshot, NewVolume};
 use crate::feature_version::VOLUME_FORMATS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{Volume, VolumePhase};
 use crate::transfer::{self, Transfer};
 use crate::{load, snapshot, sql};
@@ -29,10 +29,9 @@ impl Apply<'_> {
         let existing = load::volume_named(self.conn, &new.name).await?;
         if let Some(volume) = existing.filter(|volume| volume.phase != VolumePhase::Deleting) {
             self.reject_foreign_volume(&volume)?;
-            let difference = "an import needs a new volume".to_owned();
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists("an import needs a new volume"));
         }
-        self.require_transfer_slot(new.spec.tenant.as_ref(), object)
+        self.require_transfer_slot(new.spec.tenant.as_ref(), &object)
             .await?;
         self.create_volume(new).await?;
         if !self.dry_run {
@@ -67,21 +66,16 @@ impl Apply<'_> {
         let existing = existing.filter(|found| self.can_see(found.tenant.as_deref()));
         let (volume, tenant) = match existing {
             Some(_) if is_temporary => {
-                let difference = "it does not belong to this export".to_owned();
-                return Err(Rejected::Exists {
-                    object: label,
-                    difference,
-                }
-                .into());
+                return Err(label.exists("it does not belong to this export"));
             }
             None if is_temporary => {
                 let volume = self.source_volume(source).await?;
                 (volume.row.volume, volume.spec.tenant)
             }
             Some(found) if found.id == source.id => (found.volume, found.tenant),
-            _ => return Err(Rejected::NotFound { object: label }.into()),
+            _ => return Err(label.not_found()),
         };
-        self.require_transfer_slot(tenant.as_ref(), object).await?;
+        self.require_transfer_slot(tenant.as_ref(), &object).await?;
         if is_temporary {
             // The snapshot is alone in its group, so they can share an ID.
             self.create_snapshots(source.id.0, std::slice::from_ref(source))
@@ -113,40 +107,37 @@ impl Apply<'_> {
         {
             return Ok(true);
         }
-        let difference = "it belongs to another volume".to_owned();
-        Err(Rejected::Exists {
-            object: object(id),
-            difference,
-        }
-        .into())
+        Err(object(id).exists("it belongs to another volume"))
     }
 
-    async fn require_transfer_slot(&mut self, tenant: Option<&String>, object: Object) -> ApplyResult<()> {
+    async fn require_transfer_slot(&mut self, tenant: Option<&String>, object: &Object) -> ApplyResult<()> {
         let all = transfer::transfers(self.conn).await?;
         if all.iter().filter(|one| one.tenant.as_ref() == tenant).count() < MAX_TRANSFERS {
             return Ok(());
         }
         let state =
             format!("cannot be transferred while {MAX_TRANSFERS} other imports and exports are running");
-        Err(Rejected::State { object, state }.into())
+        Err(object.wrong_state(state))
     }
 
     async fn insert_transfer(&mut self, transfer: &Transfer) -> ApplyResult<()> {
-        sqlx::query(sql::INSERT_TRANSFER)
-            .bind(transfer.id.to_string())
-            .bind(transfer.volume.to_string())
-            .bind(transfer.snapshot.map(|id| id.to_string()))
-            .bind(transfer.is_temporary)
-            .bind(&transfer.tenant)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_TRANSFER,
+            (
+                transfer.id,
+                transfer.volume,
+                transfer.snapshot,
+                transfer.is_temporary,
+                &transfer.tenant,
+            ),
+        )
+        .await
     }
 
     async fn require_transfer(&mut self, id: Uuid) -> ApplyResult<(Transfer, Option<Volume>)> {
         let found = transfer::transfer(self.conn, id).await?;
         let found = found.filter(|transfer| self.can_see(transfer.tenant.as_deref()));
-        let transfer = found.ok_or_else(|| Rejected::NotFound { object: object(id) })?;
+        let transfer = found.ok_or_else(|| object(id).not_found())?;
         let volume = load::volume(self.conn, transfer.volume).await?;
         Ok((transfer, volume))
     }
@@ -160,21 +151,12 @@ impl Apply<'_> {
             transfer.imports(volume.row.volume) && transfer.checksum.is_none() && volume.is_importing()
         };
         let Some(mut volume) = volume.filter(is_open) else {
-            let state = "is not an import that accepts data".to_owned();
-            return Err(Rejected::State {
-                object: object(id),
-                state,
-            }
-            .into());
+            return Err(object(id).wrong_state("is not an import that accepts data"));
         };
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_TRANSFER_CHECKSUM)
-            .bind(checksum)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::SET_TRANSFER_CHECKSUM, (checksum, id)).await?;
         if is_padded(image_bytes, volume.row.size) {
             volume
                 .properties
@@ -194,7 +176,7 @@ impl Apply<'_> {
         match (transfer.snapshot, &volume) {
             (None, Some(volume)) if volume.phase == VolumePhase::Creating => {
                 // After a catalogue restore, only the nodes know whether the import was completed.
-                ensure_verified(volume)?;
+                volume.ensure_may(Intent::Rely)?;
                 if volume.is_importing() {
                     self.delete_volume(&volume.name, None, false).await?;
                     consequence = Some(("import", "the incomplete volume"));
@@ -209,20 +191,12 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::DELETE_TRANSFER)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_TRANSFER, id).await?;
         if let (true, Some((kind, deleted)), Some(Volume { name, .. })) = (is_expired, consequence, &volume) {
             let message =
                 format!("The client of the {kind} of volume {name} stopped, so {deleted} is deleted.");
-            self.event(
-                Severity::Warning,
-                "transfer-abandoned",
-                &Object::new(Kind::Volume, name),
-                &message,
-            )
-            .await?;
+            self.warn("transfer-abandoned", &Object::new(Kind::Volume, name), &message)
+                .await?;
         }
         Ok(Outcome::Changed)
     }

@@ -9,8 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, V
 use super::{Apply, ApplyResult, Severity};
 use crate::command::Purpose;
 use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY, SCHEDULE_CONTROLS};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Outcome, Rejected};
 use crate::row::Volume;
 use crate::sql;
 
@@ -32,12 +31,8 @@ impl Apply<'_> {
                 | Change::Grow { .. }
         );
         if is_controller_only {
-            let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Rejected::State {
-                object,
-                state: "cannot be changed in this way by a node".into(),
-            }
-            .into());
+            let object = volume.object();
+            return Err(object.wrong_state("cannot be changed in this way by a node"));
         }
         if let (Some(attachment), Change::Detach { expect, clean, .. }) =
             (volume.secondaries.get(caller), change)
@@ -87,12 +82,7 @@ impl Apply<'_> {
             && self.feature_version >= DATA_GUARDS
         {
             for (replica, _) in members {
-                sqlx::query(sql::SET_EJECTED_AT)
-                    .bind(self.at)
-                    .bind(id.to_string())
-                    .bind(replica.0)
-                    .execute(&mut *self.conn)
-                    .await?;
+                self.run(sql::SET_EJECTED_AT, (self.at, id, replica)).await?;
             }
         }
         let row = self.store_row(&volume, row).await?;
@@ -105,32 +95,32 @@ impl Apply<'_> {
     pub(super) async fn store_row(&mut self, before: &Volume, mut row: VolumeRow) -> ApplyResult<VolumeRow> {
         row.revision = self.index;
         self.raise_min_in_sync_if_due(before, &mut row).await?;
-        let id = row.volume.to_string();
-        sqlx::query(sql::UPDATE_VOLUME_ROW)
-            .bind(integer(row.size))
-            .bind(integer(row.view.epoch.0))
-            .bind(integer(row.view.config.0))
-            .bind(&row.owner)
-            .bind(row.clean)
-            .bind(row.clean_before)
-            .bind(row.lineage.to_string())
-            .bind(row.min_in_sync)
-            .bind(integer(row.revision))
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        let id = row.volume;
+        self.run(
+            sql::UPDATE_VOLUME_ROW,
+            (
+                row.size,
+                row.view.epoch.0,
+                row.view.config.0,
+                &row.owner,
+                row.clean,
+                row.clean_before,
+                row.lineage,
+                row.min_in_sync,
+                row.revision,
+                id,
+            ),
+        )
+        .await?;
         for (replica, member) in &row.replicas {
             if before.row.replicas.get(replica) != Some(member) {
-                self.store_member(&id, *replica, member).await?;
+                self.store_member(id, *replica, member).await?;
             }
         }
         self.track_repeated_snapshots(before, &row).await?;
         self.tombstone_removed_replicas(before, &row).await?;
         if row.owner.is_none() {
-            sqlx::query(sql::DELETE_ATTACHMENT)
-                .bind(&id)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_ATTACHMENT, id).await?;
         }
         let owners = [&before.row.owner, &row.owner].into_iter().flatten();
         for node in owners.chain(before.secondaries.keys()) {
@@ -141,30 +131,28 @@ impl Apply<'_> {
 
     async fn store_member(
         &mut self,
-        volume: &str,
+        volume: VolumeId,
         replica: ReplicaId,
         member: &ReplicaEntry,
     ) -> ApplyResult<()> {
         let (in_sync, since, reason) = match member.state {
             SyncState::InSync => (true, None, None),
-            SyncState::Stale { since, reason } => (
-                false,
-                since.map(|config| integer(config.0)),
-                Some(reason.to_string()),
-            ),
+            SyncState::Stale { since, reason } => (false, since, Some(reason.to_string())),
         };
-        sqlx::query(sql::UPDATE_REPLICA)
-            .bind(in_sync)
-            .bind(member.joined.map(|config| integer(config.0)))
-            .bind(since)
-            .bind(reason)
-            .bind(member.pending_removal)
-            .bind(integer(member.milestone.0))
-            .bind(volume)
-            .bind(replica.0)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::UPDATE_REPLICA,
+            (
+                in_sync,
+                member.joined,
+                since,
+                reason,
+                member.pending_removal,
+                member.milestone.0,
+                volume,
+                replica,
+            ),
+        )
+        .await
     }
 
     pub(super) async fn record_change_events(
@@ -173,7 +161,7 @@ impl Apply<'_> {
         row: &VolumeRow,
         change: &Change,
     ) -> ApplyResult<()> {
-        let object = Object::new(Kind::Volume, &before.name);
+        let object = before.object();
         let name = &before.name;
         let members = &before.row.replicas;
         let node_of = |replica: &ReplicaId| members.get(replica).map_or("?", |m| m.node.as_str());
@@ -188,8 +176,7 @@ impl Apply<'_> {
             | Change::Scrubbed { .. } => {}
             Change::Restart { owner, .. } => {
                 let message = format!("The engine of volume {name} on node {owner} was restarted.");
-                self.event(Severity::Warning, "engine-restarted", &object, &message)
-                    .await?;
+                self.warn("engine-restarted", &object, &message).await?;
             }
             Change::Detach { clean, .. } => {
                 let owner = before.row.owner.as_deref().unwrap_or_default();
@@ -226,15 +213,13 @@ impl Apply<'_> {
                     let message = format!(
                         "The replica of volume {name} on node {node} left the in-sync set: {reason}."
                     );
-                    self.event(Severity::Warning, "replica-removed", &object, &message)
-                        .await?;
+                    self.warn("replica-removed", &object, &message).await?;
                 }
             }
             Change::Add { member, .. } => {
                 let node = node_of(member);
                 let message = format!("The replica of volume {name} on node {node} is in sync again.");
-                self.event(Severity::Info, "replica-added", &object, &message)
-                    .await?;
+                self.info("replica-added", &object, &message).await?;
             }
         }
         Ok(())

@@ -3,16 +3,15 @@
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::SyncState;
 
-use super::deferred_delete::ensure_not_deleted;
-use super::{Apply, ApplyResult, Severity, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult, stale_placement};
 use crate::checksums::ChecksumPhase;
-use crate::command::{NewVolume, Placement, Purpose, StoredVolumeSpec};
+use crate::command::{NewVolume, Placement, StoredVolumeSpec};
+use crate::db::{Json, query};
 use crate::feature_version::DATA_GUARDS;
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::{ReplicaPhase, Volume, VolumePhase};
-use crate::sql;
+use crate::{load, sql};
 
 impl Apply<'_> {
     pub(super) async fn create_volume(&mut self, new: &NewVolume) -> ApplyResult {
@@ -22,17 +21,16 @@ impl Apply<'_> {
             self.reject_foreign_volume(&volume)?;
             if volume.phase == VolumePhase::Deleting {
                 let state = "is being deleted; its name can be reused once its replicas are removed, or \
-                     immediately after a forced deletion"
-                    .into();
-                return Err(Rejected::State { object, state }.into());
+                     immediately after a forced deletion";
+                return Err(object.wrong_state(state));
             }
-            ensure_not_deleted(&volume)?;
+            volume.ensure_may(Intent::CreateAgain)?;
             if let Some(difference) = super::volume_format::difference(&volume, &new.format) {
-                return Err(Rejected::Exists { object, difference }.into());
+                return Err(object.exists(difference));
             }
             if volume.has_checksums() != new.checksums {
                 let difference = format!("its checksums are {}", if new.checksums { "off" } else { "on" });
-                return Err(Rejected::Exists { object, difference }.into());
+                return Err(object.exists(difference));
             }
             // After a resize, both the original request and one with the present size match.
             let mut present = volume.spec.clone();
@@ -45,16 +43,14 @@ impl Apply<'_> {
             if present == new.spec {
                 return Ok(Outcome::Unchanged);
             }
-            return Err(Rejected::Exists {
-                object,
-                difference: difference(&present, &new.spec),
-            }
-            .into());
+            return Err(object.exists(difference(&present, &new.spec)));
         }
         // Placement was skipped because a volume of this name still existed and was being deleted.
         if new.placements.is_empty() {
-            let reason = format!("another volume named {} was just deleted", new.name);
-            return Err(Rejected::PlacementStale { reason }.into());
+            return Err(stale_placement(format!(
+                "another volume named {} was just deleted",
+                new.name
+            )));
         }
         self.reject_foreign_annotation(&new.name).await?;
         self.require_class(new.spec.class.as_deref()).await?;
@@ -66,20 +62,17 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        let id = new.id.to_string();
         self.insert_volume(new, true).await?;
         self.set_format(new.id, &new.format).await?;
         if new.checksums {
             self.store_checksums(new.id, Some(ChecksumPhase::On)).await?;
         }
         for (replica, placement) in (0_u32..).zip(&new.placements) {
-            sqlx::query(sql::INSERT_REPLICA)
-                .bind(&id)
-                .bind(replica)
-                .bind(&placement.node)
-                .bind(&placement.pool)
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(
+                sql::INSERT_REPLICA,
+                (new.id, replica, &placement.node, &placement.pool),
+            )
+            .await?;
             self.touch(&placement.node).await?;
         }
         let nodes: Vec<&str> = new.placements.iter().map(|p| p.node.as_str()).collect();
@@ -88,8 +81,7 @@ impl Apply<'_> {
             new.name,
             nodes.join(", ")
         );
-        self.event(Severity::Info, "volume-created", &object, &message)
-            .await?;
+        self.info("volume-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -99,60 +91,50 @@ impl Apply<'_> {
         if load::class(self.conn, class).await?.is_some() {
             return Ok(());
         }
-        let object = Object::new(Kind::Class, class);
-        Err(Rejected::NotFound { object }.into())
+        Err(Object::new(Kind::Class, class).not_found())
     }
 
     pub(super) async fn insert_volume(&mut self, new: &NewVolume, unformatted: bool) -> ApplyResult<()> {
         self.drop_foreign_annotation(&new.name, new.spec.tenant.as_deref())
             .await?;
-        sqlx::query(sql::INSERT_VOLUME)
-            .bind(new.id.to_string())
-            .bind(&new.name)
-            .bind(integer(new.spec.size))
-            .bind(new.lineage.to_string())
-            .bind(new.min_in_sync)
-            .bind(&new.spec.class)
-            .bind(json(&new.spec)?)
-            .bind(self.at)
-            .bind(integer(self.index))
-            .bind(&new.spec.tenant)
-            .bind(unformatted)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(
+            sql::INSERT_VOLUME,
+            (
+                new.id,
+                &new.name,
+                new.spec.size,
+                new.lineage,
+                new.min_in_sync,
+                &new.spec.class,
+                Json(&new.spec),
+                self.at,
+                self.index,
+                &new.spec.tenant,
+                unformatted,
+            ),
+        )
+        .await
     }
 
     /// Checks that the assumptions that placement made about a pool still hold.
     pub(super) async fn check_placement(&mut self, size: u64, placement: &Placement) -> ApplyResult<()> {
         let (name, node) = (&placement.pool, &placement.node);
         let Some(pool) = load::pool(self.conn, name, node).await? else {
-            return Err(Rejected::PlacementStale {
-                reason: format!("pool {name} on {node} no longer exists"),
-            }
-            .into());
+            return Err(stale_placement(format!("pool {name} on {node} no longer exists")));
         };
         if pool.revision != placement.pool_revision {
-            return Err(Rejected::PlacementStale {
-                reason: format!("pool {name} on {node} was changed"),
-            }
-            .into());
+            return Err(stale_placement(format!("pool {name} on {node} was changed")));
         }
         if pool.provisioned.saturating_add(size) > placement.provision_limit {
-            return Err(Rejected::PlacementStale {
-                reason: format!("the capacity of pool {name} on {node} was provisioned for other volumes"),
-            }
-            .into());
+            return Err(stale_placement(format!(
+                "the capacity of pool {name} on {node} was provisioned for other volumes"
+            )));
         }
         Ok(())
     }
 
     pub(super) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {
-        sqlx::query(sql::UPDATE_VOLUME_PHASE)
-            .bind(phase.word())
-            .bind(integer(self.index))
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
+        self.run(sql::UPDATE_VOLUME_PHASE, (phase.word(), self.index, volume))
             .await?;
         match phase {
             VolumePhase::Creating => Ok(()),
@@ -215,12 +197,11 @@ impl Apply<'_> {
         else {
             return Ok(false);
         };
-        sqlx::query(sql::UPDATE_REPLICA_PHASE)
-            .bind(ReplicaPhase::Ready.word())
-            .bind(id.to_string())
-            .bind(replica.0)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_REPLICA_PHASE,
+            (ReplicaPhase::Ready.word(), id, replica),
+        )
+        .await?;
         self.touch(node).await?;
         self.join_pending_snapshots(&volume, replica).await?;
         // The volume does not wait for replicas that start out of sync and get a full resync.
@@ -235,10 +216,9 @@ impl Apply<'_> {
             self.set_phase(id, VolumePhase::Available).await?;
             // A completed rollback ends an incomplete restore.
             self.set_restore_state(id, None).await?;
-            let object = Object::new(Kind::Volume, &volume.name);
+            let object = volume.object();
             let message = format!("All replicas of volume {} are ready.", volume.name);
-            self.event(Severity::Info, "volume-ready", &object, &message)
-                .await?;
+            self.info("volume-ready", &object, &message).await?;
         }
         Ok(true)
     }
@@ -258,7 +238,7 @@ impl Apply<'_> {
         if member.is_none_or(|member| member.node != node) {
             return Ok(Outcome::Unchanged);
         }
-        let object = Object::new(Kind::Volume, &volume.name);
+        let object = volume.object();
         let message = format!(
             "Metadata of the replica of volume {} on node {node}: {description} (found {found}).",
             volume.name
@@ -275,24 +255,23 @@ impl Apply<'_> {
             "The replica of volume {} on node {} is slow: writes take {} ms, and {} ms on the fastest replica.",
             volume.name, member.node, slow.latency_ms, slow.fastest_ms
         );
-        self.warn_once("replica-slow", &Object::new(Kind::Volume, &volume.name), &message)
-            .await
+        self.warn_once("replica-slow", &volume.object(), &message).await
     }
 
     /// Records a warning unless an identical event exists. For reports that a node repeats to every new
     /// leader.
     pub(super) async fn warn_once(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult {
-        let existing: Option<i64> = sqlx::query_scalar(sql::EVENT_EXISTS)
-            .bind(kind)
-            .bind(format!("{}/{}", object.kind.word(), object.name))
-            .bind(message)
-            .fetch_optional(&mut *self.conn)
-            .await?;
+        let existing: Option<i64> = query(
+            sql::EVENT_EXISTS,
+            (kind, format!("{}/{}", object.kind.word(), object.name), message),
+        )
+        .optional_value(self.conn)
+        .await?;
         if existing.is_some() {
             return Ok(Outcome::Unchanged);
         }
         if !self.dry_run {
-            self.event(Severity::Warning, kind, object, message).await?;
+            self.warn(kind, object, message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -304,42 +283,16 @@ impl Apply<'_> {
         else {
             return self.tombstone_cleaned_up(node, id, replica).await;
         };
-        sqlx::query(sql::DELETE_REPLICA)
-            .bind(id.to_string())
-            .bind(replica.0)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_REPLICA, (id, replica)).await?;
         self.touch(node).await?;
         if volume.locations.len() == 1 {
-            sqlx::query(sql::DELETE_VOLUME)
-                .bind(id.to_string())
-                .execute(&mut *self.conn)
-                .await?;
+            self.run(sql::DELETE_VOLUME, id).await?;
             self.delete_scrub(id).await?;
-            let object = Object::new(Kind::Volume, &volume.name);
+            let object = volume.object();
             let message = format!("Volume {} and all its replicas were deleted.", volume.name);
-            self.event(Severity::Info, "volume-deleted", &object, &message)
-                .await?;
+            self.info("volume-deleted", &object, &message).await?;
         }
         Ok(true)
-    }
-}
-
-/// Rejects the command while the volume is attached. A maintenance attachment does not count, because it is
-/// preempted. Neither does any attachment if the volume's data is `absent` from all nodes.
-pub(super) fn ensure_unused(volume: &Volume, absent: bool) -> ApplyResult<()> {
-    let used = volume
-        .attachment
-        .as_ref()
-        .is_none_or(|attachment| attachment.purpose != Purpose::Maintenance);
-    let owner = volume.row.owner.as_ref().filter(|_| used);
-    match owner.or(volume.secondaries.keys().next()) {
-        Some(node) if !absent => {
-            let object = Object::new(Kind::Volume, &volume.name);
-            let by = format!("it is attached on node {node}");
-            Err(Rejected::InUse { object, by }.into())
-        }
-        _ => Ok(()),
     }
 }
 

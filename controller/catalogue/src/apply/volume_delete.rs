@@ -3,16 +3,12 @@
 use stor_replication::ids::Milestone;
 use stor_replication::volume_row::{Change, decide};
 
-use super::protection::ensure_unprotected;
-use super::recovery::ensure_verified;
-use super::restore_in_place::ensure_not_restoring;
-use super::target::ensure_not_exported;
+use super::guards::Intent;
 use super::view_change::view_rejected;
-use super::volume::ensure_unused;
-use super::{Apply, ApplyResult, Severity, expect_revision};
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::ForcedDelete;
 use crate::feature_version::DATA_GUARDS;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::outcome::Outcome;
 use crate::row::{ReplicaPhase, Volume, VolumePhase};
 use crate::snapshot::{self, SnapshotFilter};
 use crate::sql;
@@ -25,21 +21,16 @@ pub(super) fn ensure_deletable(
     force: Option<&ForcedDelete>,
 ) -> ApplyResult<()> {
     if volume.phase != VolumePhase::Deleting {
-        expect_revision(
-            &Object::new(Kind::Volume, &volume.name),
-            expect,
-            volume.row.revision,
-        )?;
-    }
-    ensure_unprotected(volume)?;
-    ensure_not_exported(volume)?;
-    ensure_not_restoring(volume)?;
-    if !absent || force.is_some() {
-        ensure_verified(volume)?;
+        expect_revision(&volume.object(), expect, volume.row.revision)?;
     }
     let Some(force) = force else {
-        return ensure_unused(volume, absent);
+        return volume.ensure_may(if absent {
+            Intent::DeleteAbsent
+        } else {
+            Intent::Delete
+        });
     };
+    volume.ensure_may(Intent::ForceDelete)?;
     // The owner is fenced as in a forced detach. If a node attached the volume after the proposal, the
     // command is rejected instead.
     let change = Change::Detach {
@@ -60,10 +51,7 @@ impl Apply<'_> {
         expect: Option<u64>,
         absent: bool,
     ) -> ApplyResult {
-        let object = Object::new(Kind::Volume, name);
-        let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
-        };
+        let (volume, object) = self.volume_to_change(name, None).await?;
         if volume.phase == VolumePhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
@@ -83,16 +71,14 @@ impl Apply<'_> {
             let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(&volume, rejection))?;
             self.store_row(&volume, row).await?;
         }
-        let id = volume.row.volume.to_string();
         self.set_phase(volume.row.volume, VolumePhase::Deleting).await?;
-        sqlx::query(sql::UPDATE_REPLICA_PHASES)
-            .bind(ReplicaPhase::Deleting.word())
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::UPDATE_REPLICA_PHASES,
+            (ReplicaPhase::Deleting.word(), volume.row.volume),
+        )
+        .await?;
         self.touch_replica_nodes(&volume).await?;
-        self.event(
-            Severity::Info,
+        self.info(
             "volume-deleting",
             &object,
             &format!("Volume {name} is being deleted."),

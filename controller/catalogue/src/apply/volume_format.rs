@@ -2,11 +2,11 @@
 
 use stor_replication::ids::VolumeId;
 
-use super::{Apply, ApplyResult, Severity, json};
+use super::{Apply, ApplyResult};
 use crate::command::VolumeFormat;
+use crate::db::Json;
 use crate::feature_version::{REPLICA_REPAIR, VOLUME_FORMATS};
-use crate::outcome::{Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Object, Outcome};
 use crate::row::Volume;
 use crate::sql;
 
@@ -34,13 +34,8 @@ impl Apply<'_> {
     }
 
     pub(super) async fn set_format(&mut self, volume: VolumeId, format: &VolumeFormat) -> ApplyResult<()> {
-        sqlx::query(sql::SET_VOLUME_FORMAT)
-            .bind(json(format)?)
-            .bind(integer(self.index))
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_VOLUME_FORMAT, (Json(format), self.index, volume))
+            .await
     }
 
     pub(super) async fn rekey_volume(&mut self, name: &str, old: &str, new: &str) -> ApplyResult {
@@ -53,7 +48,7 @@ impl Apply<'_> {
             None => Some("is not encrypted"),
         };
         if let Some(state) = state.map(str::to_owned) {
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -71,8 +66,7 @@ impl Apply<'_> {
             self.touch_replica_nodes(&volume).await?;
         }
         let message = format!("The key of volume {name} was changed.");
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -10,16 +10,14 @@ use std::collections::BTreeMap;
 use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 
-use super::recovery::ensure_verified;
-use super::replica::ensure_available;
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use super::guards::Intent;
+use super::{Apply, ApplyResult, expect_revision};
 use crate::command::{Attach, Purpose, RateLimits};
+use crate::db::{Json, query};
 use crate::feature_version::BACKUPS;
-use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::row::Volume;
-use crate::sql;
+use crate::{load, sql};
 
 /// Whether this attach marks an unformatted volume as initialized, because the client may write to it
 /// immediately.
@@ -33,40 +31,25 @@ impl Apply<'_> {
         volume: VolumeId,
         properties: &BTreeMap<String, String>,
     ) -> ApplyResult<()> {
-        sqlx::query(sql::SET_VOLUME_PROPERTIES)
-            .bind(json(properties)?)
-            .bind(integer(self.index))
-            .bind(volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_VOLUME_PROPERTIES, (Json(properties), self.index, volume))
+            .await
     }
 
     pub(super) async fn set_unformatted(&mut self, id: VolumeId, unformatted: bool) -> ApplyResult<()> {
-        sqlx::query(sql::SET_UNFORMATTED)
-            .bind(unformatted)
-            .bind(integer(self.index))
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::SET_UNFORMATTED, (unformatted, self.index, id))
+            .await
     }
 
     /// Copies the unformatted flag from a volume to its just-taken snapshot. If the volume is unformatted
     /// now, it also was when the snapshot was taken.
     pub(super) async fn inherit_unformatted(&mut self, id: SnapshotId) -> ApplyResult<()> {
-        sqlx::query(sql::INHERIT_UNFORMATTED)
-            .bind(id.to_string())
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
+        self.run(sql::INHERIT_UNFORMATTED, id).await
     }
 
     /// Whether a snapshot was taken of an unformatted volume.
     pub(super) async fn snapshot_is_unformatted(&mut self, id: SnapshotId) -> ApplyResult<bool> {
-        let unformatted = sqlx::query_scalar(sql::SNAPSHOT_IS_UNFORMATTED).bind(id.to_string());
-        Ok(unformatted
-            .fetch_optional(&mut *self.conn)
+        Ok(query(sql::SNAPSHOT_IS_UNFORMATTED, id)
+            .optional_value(self.conn)
             .await?
             .unwrap_or(false))
     }
@@ -79,11 +62,9 @@ impl Apply<'_> {
     ) -> ApplyResult {
         let volume = self.require_verified(id).await?;
         if volume.row.owner.as_deref() != Some(caller) || volume.row.view.epoch != expect {
-            return Err(Rejected::State {
-                object: Object::new(Kind::Volume, &volume.name),
-                state: format!("is no longer attached on node {caller}"),
-            }
-            .into());
+            return Err(volume
+                .object()
+                .wrong_state(format!("is no longer attached on node {caller}")));
         }
         if !volume.unformatted {
             return Ok(Outcome::Unchanged);
@@ -119,17 +100,14 @@ impl Apply<'_> {
             self.require_joinable_schedule(schedule, volume.spec.tenant.as_deref())
                 .await?;
         }
-        stor_api::name::check_properties(&properties).map_err(|error| Rejected::State {
-            object: object.clone(),
-            state: format!("cannot have these properties: {error}"),
-        })?;
+        stor_api::name::check_properties(&properties)
+            .map_err(|error| object.wrong_state(format!("cannot have these properties: {error}")))?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.store_properties(volume.row.volume, &properties).await?;
         let message = format!("Properties of volume {name} were changed.");
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -140,11 +118,9 @@ impl Apply<'_> {
         class: &str,
     ) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, expect).await?;
-        ensure_verified(&volume)?;
-        ensure_available(&volume)?;
+        volume.ensure_may(Intent::Configure)?;
         let Some(new) = load::class(self.conn, class).await? else {
-            let object = Object::new(Kind::Class, class);
-            return Err(Rejected::NotFound { object }.into());
+            return Err(Object::new(Kind::Class, class).not_found());
         };
         let spec = volume.spec.with_class(class);
         if spec == volume.spec && volume.pinned_class.is_none() {
@@ -153,13 +129,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_CLASS)
-            .bind(class)
-            .bind(json(&spec)?)
-            .bind(integer(self.index))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_CLASS,
+            (class, Json(&spec), self.index, volume.row.volume),
+        )
+        .await?;
         if new.spec.timeouts != volume.timeouts || new.ceiling.is_limited() || volume.ceiling.is_limited() {
             for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
                 self.touch(node).await?;
@@ -170,8 +144,7 @@ impl Apply<'_> {
         } else {
             format!("The class of volume {name} was changed to {class}.")
         };
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -188,19 +161,16 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_LIMITS)
-            .bind(limits.requests.map(integer))
-            .bind(limits.bytes.map(integer))
-            .bind(integer(self.index))
-            .bind(volume.row.volume.to_string())
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::SET_LIMITS,
+            (limits.requests, limits.bytes, self.index, volume.row.volume),
+        )
+        .await?;
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
         }
         let message = format!("Volume {name} {}.", describe_limits(limits));
-        self.event(Severity::Info, "volume-changed", &object, &message)
-            .await?;
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -211,7 +181,7 @@ impl Apply<'_> {
     ) -> ApplyResult<(Volume, Object)> {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, volume.row.revision)?;
         Ok((volume, object))

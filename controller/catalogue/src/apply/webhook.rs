@@ -1,8 +1,8 @@
 //! Creation, progress and deletion of webhooks.
 
-use super::{Apply, ApplyResult, Severity, expect_revision, json};
-use crate::outcome::{Kind, Object, Outcome, Rejected};
-use crate::query::integer;
+use super::{Apply, ApplyResult, expect_revision};
+use crate::db::Json;
+use crate::outcome::{Kind, Object, Outcome};
 use crate::sql;
 use crate::webhook::{AdvanceWebhook, Outbox, StoredWebhookSpec, webhooks};
 
@@ -17,26 +17,22 @@ impl Apply<'_> {
             if existing.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "it has other settings or another secret".to_owned();
-            return Err(Rejected::Exists { object, difference }.into());
+            return Err(object.exists("it has other settings or another secret"));
         }
         if all.len() >= MAX_WEBHOOKS {
             let state = format!("cannot be created: the cluster has the maximum of {MAX_WEBHOOKS} webhooks");
-            return Err(Rejected::State { object, state }.into());
+            return Err(object.wrong_state(state));
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_WEBHOOK)
-            .bind(&spec.name)
-            .bind(json(spec)?)
-            .bind(json(&Outbox::default())?)
-            .bind(integer(self.index))
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(
+            sql::INSERT_WEBHOOK,
+            (&spec.name, Json(spec), Json(&Outbox::default()), self.index),
+        )
+        .await?;
         let message = format!("Webhook {} was created.", spec.name);
-        self.event(Severity::Info, "webhook-created", &object, &message)
-            .await?;
+        self.info("webhook-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 
@@ -44,7 +40,7 @@ impl Apply<'_> {
         let object = Object::new(Kind::Webhook, name);
         let all = webhooks(self.conn).await?;
         let Some(found) = all.iter().find(|one| one.spec.name == name) else {
-            return Err(Rejected::NotFound { object }.into());
+            return Err(object.not_found());
         };
         expect_revision(&object, expect, found.revision)?;
         Ok(object)
@@ -55,16 +51,11 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_OUTBOX)
-            .bind(json(&args.outbox)?)
-            .bind(integer(self.index))
-            .bind(&args.name)
-            .execute(&mut *self.conn)
+        self.run(sql::SET_OUTBOX, (Json(&args.outbox), self.index, &args.name))
             .await?;
         if args.dropped {
             let message = format!("A message to {object} could not be delivered and was dropped.");
-            self.event(Severity::Warning, "webhook-failed", &object, &message)
-                .await?;
+            self.warn("webhook-failed", &object, &message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -74,13 +65,9 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::DELETE_WEBHOOK)
-            .bind(name)
-            .execute(&mut *self.conn)
-            .await?;
+        self.run(sql::DELETE_WEBHOOK, name).await?;
         let message = format!("Webhook {name} was deleted.");
-        self.event(Severity::Info, "webhook-deleted", &object, &message)
-            .await?;
+        self.info("webhook-deleted", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

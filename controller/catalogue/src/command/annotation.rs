@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::annotation::AnnotationKind;
+
 #[cfg(doc)]
 use super::Action;
-use crate::annotation::AnnotationKind;
 
 /// The arguments of [`Action::DeleteAnnotation`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

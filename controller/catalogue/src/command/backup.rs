@@ -7,9 +7,10 @@ use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Record, Settings};
 use uuid::Uuid;
 
+use super::{NewSnapshot, NewVolume};
+
 #[cfg(doc)]
 use super::Action;
-use super::{NewSnapshot, NewVolume};
 
 /// The settings of a remote.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

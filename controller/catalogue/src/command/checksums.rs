@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 
+use crate::checksums::{CheckState, PoolCounters};
+
 #[cfg(doc)]
 use super::Action;
-use crate::checksums::{CheckState, PoolCounters};
 
 /// The arguments of [`Action::SetChecksums`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,9 +5,10 @@ use stor_backup::Record;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
+use super::{NewVolume, Placement, RollBack, StoredScheduleSpec};
+
 #[cfg(doc)]
 use super::Action;
-use super::{NewVolume, Placement, RollBack, StoredScheduleSpec};
 
 /// A backup that replaces the content of a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

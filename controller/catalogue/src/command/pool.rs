@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::db::words;
+
 #[cfg(doc)]
 use super::Action;
 
@@ -16,22 +18,7 @@ pub enum PoolKind {
     LvmThin,
 }
 
-impl PoolKind {
-    /// The name of the kind, as stored and sent to nodes.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::File => "file",
-            Self::LvmThin => "lvm-thin",
-        }
-    }
-
-    /// Parses the result of [`PoolKind::word`].
-    pub fn from_word(word: &str) -> Option<Self> {
-        [Self::File, Self::LvmThin]
-            .into_iter()
-            .find(|kind| kind.word() == word)
-    }
-}
+words!(PoolKind { File = "file", LvmThin = "lvm-thin" });
 
 /// A disk, as its node reported it when it was selected for a pool.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::Change;
 
+use super::Placement;
+
 #[cfg(doc)]
 use super::Action;
-use super::Placement;
 
 /// The arguments of [`Action::ReplicasObserved`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,9 +4,11 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use super::NewVolume;
+use crate::db::words;
+
 #[cfg(doc)]
 use super::Action;
-use super::NewVolume;
 
 /// A snapshot to be created; see [`super::Action::CreateSnapshots`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -146,19 +148,7 @@ pub enum FreezePhase {
     Skipped,
 }
 
-impl FreezePhase {
-    pub(crate) const ALL: [Self; 4] = [Self::Requested, Self::Held, Self::Confirmed, Self::Skipped];
-
-    /// The name under which the phase is stored.
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Requested => "requested",
-            Self::Held => "held",
-            Self::Confirmed => "confirmed",
-            Self::Skipped => "skipped",
-        }
-    }
-}
+words!(FreezePhase { Requested = "requested", Held = "held", Confirmed = "confirmed", Skipped = "skipped" });
 
 /// The arguments of [`Action::AdvanceFreeze`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

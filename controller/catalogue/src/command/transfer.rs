@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::{NewSnapshot, NewVolume};
+
 #[cfg(doc)]
 use super::Action;
-use super::{NewSnapshot, NewVolume};
 
 /// The arguments of [`Action::StartImport`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

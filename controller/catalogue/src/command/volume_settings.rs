@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{View, VolumeId};
 
+use super::{Placement, RateLimits, ReplicaCount};
+
 #[cfg(doc)]
 use super::Action;
-use super::{Placement, RateLimits, ReplicaCount};
 
 /// The arguments of [`Action::ProtectVolume`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use sqlx::SqliteConnection;
 use stor_replication::ids::VolumeId;
 
-use crate::query::{Loading, integer, uuid};
+use crate::db::{Loading, query, uuid};
 use crate::sql;
 
 /// The position of the newest change.
 pub fn position(conn: &mut SqliteConnection) -> Loading<'_, u64> {
-    Box::pin(sqlx::query_scalar(sql::CHANGE_POSITION).fetch_one(conn))
+    query(sql::CHANGE_POSITION, ()).value(conn)
 }
 
 /// The volumes that were created, changed or deleted after position `after`, and the new position. Returns
@@ -25,10 +25,7 @@ pub fn position(conn: &mut SqliteConnection) -> Loading<'_, u64> {
 pub fn since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Option<(BTreeSet<VolumeId>, u64)>> {
     Box::pin(async move {
         let newest = position(conn).await?;
-        let rows = sqlx::query(sql::CHANGES_SINCE)
-            .bind(integer(after))
-            .fetch_all(conn)
-            .await?;
+        let rows = query(sql::CHANGES_SINCE, after).rows(conn).await?;
         if newest.checked_sub(after) != Some(rows.len() as u64) {
             return Ok(None);
         }

@@ -1,35 +1,23 @@
 //! Decoding of database rows into the catalogue's types.
 
 use std::collections::BTreeMap;
-use std::str::FromStr;
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
-use uuid::Uuid;
 
 use super::PendingReplica;
 use crate::checksums::ChecksumPhase;
 use crate::command::{
     EvacuationMode, NodeKind, PoolKind, Purpose, RateLimits, StoredClassSpec, StoredPoolSpec,
 };
-use crate::query::{Result, json, malformed};
+use crate::db::{Result, from_json, json, optional, parsed, uuid};
 use crate::row::{
     Attachment, Class, Event, MinInSyncPolicy, Node, NodePool, Pool, ReplicaLocation, ReplicaPhase,
     TokenSigningKey, Tombstone, Volume, VolumePhase,
 };
 use crate::scrub::Scrub;
-
-pub(super) fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
-    let text: String = row.try_get(column)?;
-    Uuid::from_str(&text).map_err(|_| malformed(column, text))
-}
-
-fn parse_column<T>(row: &SqliteRow, column: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T> {
-    let text: String = row.try_get(column)?;
-    parse(&text).ok_or_else(|| malformed(column, text))
-}
 
 /// Parses an [`EjectReason`] from its stored form.
 pub fn eject_reason(text: &str) -> Option<EjectReason> {
@@ -53,17 +41,14 @@ impl FromRow<'_, SqliteRow> for Node {
         Ok(Self {
             name: row.try_get("name")?,
             address: row.try_get("address")?,
-            kind: parse_column(row, "kind", NodeKind::from_word)?,
+            kind: parsed(row, "kind", NodeKind::from_word)?,
             properties: json(row, "properties")?,
             data_address: row.try_get("data_address")?,
             version: row.try_get("version")?,
             boot_id: row.try_get("boot_id")?,
             transports: json(row, "transports")?,
             online: row.try_get("online")?,
-            evacuation: match row.try_get::<Option<&str>, _>("leaving")? {
-                None => None,
-                Some(_) => Some(parse_column(row, "leaving", EvacuationMode::from_word)?),
-            },
+            evacuation: optional(row, "leaving", EvacuationMode::from_word)?,
             cordoned: row.try_get("cordoned")?,
             offline_since: row.try_get("offline_since")?,
             rejoins: row.try_get("rejoins")?,
@@ -80,7 +65,7 @@ impl FromRow<'_, SqliteRow> for Pool {
             spec: StoredPoolSpec {
                 name: row.try_get("name")?,
                 node: row.try_get("node")?,
-                kind: parse_column(row, "kind", PoolKind::from_word)?,
+                kind: parsed(row, "kind", PoolKind::from_word)?,
                 dir: row.try_get("dir")?,
                 devices: json(row, "devices")?,
                 adopt: row.try_get("adopt")?,
@@ -100,7 +85,7 @@ impl FromRow<'_, SqliteRow> for NodePool {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             name: row.try_get("name")?,
-            kind: parse_column(row, "kind", PoolKind::from_word)?,
+            kind: parsed(row, "kind", PoolKind::from_word)?,
             dir: row.try_get("dir")?,
             devices: json(row, "devices")?,
             adopt: row.try_get("adopt")?,
@@ -155,7 +140,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             Some(transport) => Some(Attachment {
                 transport,
                 read_only: row.try_get("read_only")?,
-                purpose: parse_column(row, "purpose", Purpose::from_word)?,
+                purpose: parsed(row, "purpose", Purpose::from_word)?,
                 detaching: row.try_get("detaching")?,
                 shared: row.try_get("shared")?,
                 number: row.try_get("number")?,
@@ -178,7 +163,7 @@ impl FromRow<'_, SqliteRow> for Volume {
                 replicas: BTreeMap::new(),
             },
             name: row.try_get("name")?,
-            phase: parse_column(row, "phase", VolumePhase::from_word)?,
+            phase: parsed(row, "phase", VolumePhase::from_word)?,
             spec: json(row, "wish")?,
             created: row.try_get("created")?,
             locations: BTreeMap::new(),
@@ -196,19 +181,13 @@ impl FromRow<'_, SqliteRow> for Volume {
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
             format: json(row, "format")?,
-            checksums: match row.try_get::<Option<&str>, _>("checksums")? {
-                None => None,
-                Some(_) => Some(parse_column(row, "checksums", ChecksumPhase::from_word)?),
-            },
+            checksums: optional(row, "checksums", ChecksumPhase::from_word)?,
             damage: json(row, "damage")?,
             pool_errors: json(row, "pool_errors")?,
             snapshot_checks: json(row, "snapshot_checks")?,
             rolling_back: row.try_get("goes_back")?,
             properties: json(row, "properties")?,
-            pinned_class: match row.try_get::<Option<&str>, _>("pinned_class")? {
-                None => None,
-                Some(_) => Some(json(row, "pinned_class")?),
-            },
+            pinned_class: optional(row, "pinned_class", from_json)?,
             min_in_sync_policy: MinInSyncPolicy {
                 explicit: row.try_get("min_in_sync_explicit")?,
                 target: row.try_get("min_in_sync_target")?,
@@ -264,7 +243,7 @@ impl FromRow<'_, SqliteRow> for Replica {
         } else {
             SyncState::Stale {
                 since: row.try_get::<Option<u64>, _>("since")?.map(ConfigSeq),
-                reason: parse_column(row, "reason", eject_reason)?,
+                reason: parsed(row, "reason", eject_reason)?,
             }
         };
         Ok(Self {
@@ -279,7 +258,7 @@ impl FromRow<'_, SqliteRow> for Replica {
             },
             location: ReplicaLocation {
                 pool: row.try_get("pool")?,
-                phase: parse_column(row, "phase", ReplicaPhase::from_word)?,
+                phase: parsed(row, "phase", ReplicaPhase::from_word)?,
                 replaces: row.try_get::<Option<u32>, _>("replaces")?.map(ReplicaId),
             },
         })
@@ -309,7 +288,7 @@ impl FromRow<'_, SqliteRow> for PendingReplica {
             volume: VolumeId(uuid(row, "volume")?),
             replica: ReplicaId(row.try_get("replica")?),
             node: row.try_get("node")?,
-            phase: parse_column(row, "phase", ReplicaPhase::from_word)?,
+            phase: parsed(row, "phase", ReplicaPhase::from_word)?,
         })
     }
 }
@@ -318,7 +297,7 @@ impl FromRow<'_, SqliteRow> for TokenSigningKey {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             controller: row.try_get("controller")?,
-            key: parse_column(row, "key", |text| text.parse().ok())?,
+            key: parsed(row, "key", |text| text.parse().ok())?,
             retired: row.try_get("retired")?,
         })
     }

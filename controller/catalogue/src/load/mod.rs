@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use decode::{Replica, SecondaryRow};
 use sqlx::{Row, SqliteConnection};
 use stor_api::objects::Severity;
 use stor_replication::ids::{ReplicaId, VolumeId};
@@ -12,6 +13,7 @@ use super::row::{
     Tombstone, Volume,
 };
 use super::sql;
+use crate::db::{Json, Loading, query, uuid};
 use crate::feature_version::NEWEST;
 use crate::log_filter::LogFilter;
 
@@ -22,9 +24,7 @@ pub mod peers;
 pub mod pool_failure;
 pub mod unfinished;
 
-use crate::query::{Loading, integer};
 pub use decode::eject_reason;
-use decode::{Replica, SecondaryRow, uuid};
 
 /// A replica whose files are being created or deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,8 +42,8 @@ pub struct PendingReplica {
 /// Loads the cluster ID, or `None` before the cluster is initialized.
 pub fn cluster_id(conn: &mut SqliteConnection) -> Loading<'_, Option<Uuid>> {
     Box::pin(async move {
-        sqlx::query(sql::CLUSTER)
-            .fetch_optional(conn)
+        query(sql::CLUSTER, ())
+            .optional_row(conn)
             .await?
             .map(|row| uuid(&row, "id"))
             .transpose()
@@ -53,9 +53,7 @@ pub fn cluster_id(conn: &mut SqliteConnection) -> Loading<'_, Option<Uuid>> {
 /// Loads the cluster feature version; see [`crate::feature_version`].
 pub fn feature_version(conn: &mut SqliteConnection) -> Loading<'_, u32> {
     Box::pin(async move {
-        let version: Option<u32> = sqlx::query_scalar(sql::FEATURE_VERSION)
-            .fetch_optional(conn)
-            .await?;
+        let version: Option<u32> = query(sql::FEATURE_VERSION, ()).optional_value(conn).await?;
         // A cluster that is not initialized yet has applied no command under an older version.
         Ok(version.unwrap_or(NEWEST))
     })
@@ -64,20 +62,20 @@ pub fn feature_version(conn: &mut SqliteConnection) -> Loading<'_, u32> {
 /// While a rebalance runs, how many replicas it may move at a time.
 pub fn rebalance(conn: &mut SqliteConnection) -> Loading<'_, Option<u32>> {
     Box::pin(async move {
-        let moves: Option<Option<u32>> = sqlx::query_scalar(sql::REBALANCE).fetch_optional(conn).await?;
+        let moves: Option<Option<u32>> = query(sql::REBALANCE, ()).optional_value(conn).await?;
         Ok(moves.flatten())
     })
 }
 
 /// Loads the token signing keys of all controllers, oldest first.
 pub fn signing_keys(conn: &mut SqliteConnection) -> Loading<'_, Vec<TokenSigningKey>> {
-    Box::pin(async move { sqlx::query_as(sql::SIGNING_KEYS).fetch_all(conn).await })
+    query(sql::SIGNING_KEYS, ()).all(conn)
 }
 
 /// Loads the current timeline, or `None` before the cluster is initialized.
 pub fn timeline(conn: &mut SqliteConnection) -> Loading<'_, Option<Timeline>> {
     Box::pin(async move {
-        let Some(row) = sqlx::query(sql::TIMELINE).fetch_optional(conn).await? else {
+        let Some(row) = query(sql::TIMELINE, ()).optional_row(conn).await? else {
             return Ok(None);
         };
         Ok(Some(Timeline {
@@ -92,38 +90,27 @@ pub fn timeline(conn: &mut SqliteConnection) -> Loading<'_, Option<Timeline>> {
 /// Whether nodes must retain data that this timeline does not list. This is the case during recovery, and
 /// while any volume is unverified.
 pub fn must_retain(conn: &mut SqliteConnection) -> Loading<'_, bool> {
-    Box::pin(async move { sqlx::query_scalar(sql::MUST_RETAIN).fetch_one(conn).await })
+    query(sql::MUST_RETAIN, ()).value(conn)
 }
 
 /// Loads all nodes, ordered by name.
 pub fn nodes(conn: &mut SqliteConnection) -> Loading<'_, Vec<Node>> {
-    Box::pin(async move { sqlx::query_as(sql::NODES).fetch_all(conn).await })
+    query(sql::NODES, ()).all(conn)
 }
 
 /// Loads up to `limit` nodes whose names sort after `after`.
 pub fn nodes_page<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Node>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::NODES_PAGE)
-            .bind(after)
-            .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
+    query(sql::NODES_PAGE, (after, limit)).all(conn)
 }
 
 /// Loads a node by name.
 pub fn node<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Node>> {
-    Box::pin(async move { sqlx::query_as(sql::NODE).bind(name).fetch_optional(conn).await })
+    query(sql::NODE, name).optional(conn)
 }
 
 /// Loads a join token by its public ID.
 pub fn join_token<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<JoinToken>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::JOIN_TOKEN)
-            .bind(id)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::JOIN_TOKEN, id).optional(conn)
 }
 
 /// Loads the fingerprint of the key that most recently joined under a name.
@@ -132,39 +119,27 @@ pub fn identity_key<'a>(
     role: &'a str,
     name: &'a str,
 ) -> Loading<'a, Option<String>> {
-    Box::pin(async move {
-        sqlx::query_scalar(sql::IDENTITY_KEY)
-            .bind(role)
-            .bind(name)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::IDENTITY_KEY, (role, name)).optional_value(conn)
 }
 
 /// Loads the names of the nodes that were last recorded as online.
 pub fn nodes_online(conn: &mut SqliteConnection) -> Loading<'_, Vec<String>> {
-    Box::pin(async move { sqlx::query_scalar(sql::NODES_ONLINE).fetch_all(conn).await })
+    query(sql::NODES_ONLINE, ()).values(conn)
 }
 
 /// Loads all pools, ordered by name and node.
 pub fn pools(conn: &mut SqliteConnection) -> Loading<'_, Vec<Pool>> {
-    Box::pin(async move { sqlx::query_as(sql::POOLS).fetch_all(conn).await })
+    query(sql::POOLS, ()).all(conn)
 }
 
 /// Loads one pool of one node.
 pub fn pool<'a>(conn: &'a mut SqliteConnection, name: &'a str, node: &'a str) -> Loading<'a, Option<Pool>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::POOL)
-            .bind(name)
-            .bind(node)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::POOL, (name, node)).optional(conn)
 }
 
 /// Loads a node's pools for its desired state.
 pub fn pools_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<NodePool>> {
-    Box::pin(async move { sqlx::query_as(sql::POOLS_ON).bind(node).fetch_all(conn).await })
+    query(sql::POOLS_ON, node).all(conn)
 }
 
 /// Loads up to `limit` classes whose names sort after `after`.
@@ -173,28 +148,18 @@ pub fn classes_page<'a>(
     after: &'a str,
     limit: u64,
 ) -> Loading<'a, Vec<Class>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::CLASSES_PAGE)
-            .bind(after)
-            .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
+    query(sql::CLASSES_PAGE, (after, limit)).all(conn)
 }
 
 /// Loads a class by name.
 pub fn class<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Class>> {
-    Box::pin(async move { sqlx::query_as(sql::CLASS).bind(name).fetch_optional(conn).await })
+    query(sql::CLASS, name).optional(conn)
 }
 
 /// Loads a volume by name.
 pub fn volume_named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Volume>> {
     Box::pin(async move {
-        match sqlx::query(sql::VOLUME_ID)
-            .bind(name)
-            .fetch_optional(&mut *conn)
-            .await?
-        {
+        match query(sql::VOLUME_ID, name).optional_row(conn).await? {
             Some(row) => volume(conn, VolumeId(uuid(&row, "id")?)).await,
             None => Ok(None),
         }
@@ -212,19 +177,10 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let list = serde_json::Value::from(ids).to_string();
-        let mut volumes: Vec<Volume> = sqlx::query_as(sql::VOLUMES)
-            .bind(&list)
-            .fetch_all(&mut *conn)
-            .await?;
-        let replicas: Vec<Replica> = sqlx::query_as(sql::REPLICAS)
-            .bind(&list)
-            .fetch_all(&mut *conn)
-            .await?;
-        let secondaries: Vec<SecondaryRow> = sqlx::query_as(sql::SECONDARIES)
-            .bind(&list)
-            .fetch_all(conn)
-            .await?;
+        let list = Json(ids);
+        let mut volumes: Vec<Volume> = query(sql::VOLUMES, &list).all(conn).await?;
+        let replicas: Vec<Replica> = query(sql::REPLICAS, &list).all(conn).await?;
+        let secondaries: Vec<SecondaryRow> = query(sql::SECONDARIES, &list).all(conn).await?;
         let mut by_volume: BTreeMap<VolumeId, Vec<Replica>> = BTreeMap::new();
         for replica in replicas {
             by_volume.entry(replica.volume).or_default().push(replica);
@@ -314,30 +270,25 @@ pub fn volumes_matching<'a>(
     filter: VolumeFilter<'a>,
 ) -> Loading<'a, Vec<Volume>> {
     Box::pin(async move {
-        let query = match filter {
-            VolumeFilter::All => sqlx::query_scalar(sql::VOLUME_IDS),
-            VolumeFilter::Page { after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_PAGE)
-                .bind(after)
-                .bind(integer(limit)),
-            VolumeFilter::Tenant(tenant) => sqlx::query_scalar(sql::VOLUME_IDS_OF).bind(tenant),
-            VolumeFilter::Node(node) => sqlx::query_scalar(sql::VOLUME_IDS_ON).bind(node),
-            VolumeFilter::TenantPage { tenant, after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_PAGE_OF)
-                .bind(tenant)
-                .bind(after)
-                .bind(integer(limit)),
-            VolumeFilter::AttachedPage { after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_ATTACHED_PAGE)
-                .bind(after)
-                .bind(integer(limit)),
-            VolumeFilter::FirstInUse(count) => {
-                sqlx::query_scalar(sql::VOLUME_IDS_FIRST_IN_USE).bind(integer(count))
+        let ids = match filter {
+            VolumeFilter::All => query(sql::VOLUME_IDS, ()),
+            VolumeFilter::Page { after, limit } => query(sql::VOLUME_IDS_PAGE, (after, limit)),
+            VolumeFilter::Tenant(tenant) => query(sql::VOLUME_IDS_OF, tenant),
+            VolumeFilter::Node(node) => query(sql::VOLUME_IDS_ON, node),
+            VolumeFilter::TenantPage { tenant, after, limit } => {
+                query(sql::VOLUME_IDS_PAGE_OF, (tenant, after, limit))
             }
-            VolumeFilter::ScrubRunning => sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_RUNNING),
-            VolumeFilter::Moving => sqlx::query_scalar(sql::VOLUME_IDS_MOVING),
-            VolumeFilter::NotLocal => sqlx::query_scalar(sql::VOLUME_IDS_NOT_LOCAL),
-            VolumeFilter::Restoring => sqlx::query_scalar(sql::mirrors::VOLUME_IDS_RESTORING),
-            VolumeFilter::Unverified => sqlx::query_scalar(sql::VOLUME_IDS_UNVERIFIED),
+            VolumeFilter::AttachedPage { after, limit } => {
+                query(sql::VOLUME_IDS_ATTACHED_PAGE, (after, limit))
+            }
+            VolumeFilter::FirstInUse(count) => query(sql::VOLUME_IDS_FIRST_IN_USE, count),
+            VolumeFilter::ScrubRunning => query(sql::VOLUME_IDS_SCRUB_RUNNING, ()),
+            VolumeFilter::Moving => query(sql::VOLUME_IDS_MOVING, ()),
+            VolumeFilter::NotLocal => query(sql::VOLUME_IDS_NOT_LOCAL, ()),
+            VolumeFilter::Restoring => query(sql::mirrors::VOLUME_IDS_RESTORING, ()),
+            VolumeFilter::Unverified => query(sql::VOLUME_IDS_UNVERIFIED, ()),
         };
-        let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
+        let ids: Vec<String> = ids.values(conn).await?;
         volumes(conn, &ids).await
     })
 }
@@ -350,29 +301,23 @@ pub fn scrub_candidates<'a>(
     days: u16,
     excluded: &[&str],
 ) -> Loading<'a, Vec<String>> {
-    let excluded = serde_json::Value::from(excluded).to_string();
-    let query = sqlx::query_scalar(sql::VOLUME_IDS_SCRUB_DUE);
-    Box::pin(query.bind(now).bind(days).bind(excluded).fetch_all(conn))
+    query(sql::VOLUME_IDS_SCRUB_DUE, (now, days, Json(excluded))).values(conn)
 }
 
 /// Loads the IDs of all volumes.
 pub fn volume_ids(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<VolumeId>> {
     Box::pin(async move {
-        let rows = sqlx::query(sql::VOLUME_IDS).fetch_all(conn).await?;
+        let rows = query(sql::VOLUME_IDS, ()).rows(conn).await?;
         rows.iter().map(|row| Ok(VolumeId(uuid(row, "id")?))).collect()
     })
 }
 
 /// Loads the tombstones of one node, or of all nodes.
 pub fn tombstones<'a>(conn: &'a mut SqliteConnection, node: Option<&'a str>) -> Loading<'a, Vec<Tombstone>> {
-    Box::pin(async move {
-        match node {
-            Some(node) => sqlx::query_as(sql::TOMBSTONES_ON).bind(node),
-            None => sqlx::query_as(sql::TOMBSTONES),
-        }
-        .fetch_all(conn)
-        .await
-    })
+    match node {
+        Some(node) => query(sql::TOMBSTONES_ON, node).all(conn),
+        None => query(sql::TOMBSTONES, ()).all(conn),
+    }
 }
 
 /// Loads the tombstone of one replica.
@@ -381,42 +326,31 @@ pub fn tombstone(
     volume: VolumeId,
     replica: ReplicaId,
 ) -> Loading<'_, Option<Tombstone>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::TOMBSTONE)
-            .bind(volume.to_string())
-            .bind(replica.0)
-            .fetch_optional(conn)
-            .await
-    })
+    query(sql::TOMBSTONE, (volume, replica)).optional(conn)
 }
 
 /// Name, node and revision of pools that their nodes have not reported as usable yet.
 pub fn pools_unready(conn: &mut SqliteConnection) -> Loading<'_, Vec<(String, String, u64)>> {
-    Box::pin(async move { sqlx::query_as(sql::POOLS_UNREADY).fetch_all(conn).await })
+    query(sql::POOLS_UNREADY, ()).all(conn)
 }
 
 /// By volume name, the size that replicas may have reached during a resize that was cancelled.
 pub fn cancelled_sizes(conn: &mut SqliteConnection) -> Loading<'_, BTreeMap<String, u64>> {
     Box::pin(async move {
-        let sizes: Vec<(String, u64)> = sqlx::query_as(sql::CANCELLED_SIZES).fetch_all(conn).await?;
+        let sizes: Vec<(String, u64)> = query(sql::CANCELLED_SIZES, ()).all(conn).await?;
         Ok(sizes.into_iter().collect())
     })
 }
 
 /// Loads the replicas that are being created or deleted.
 pub fn pending_replicas(conn: &mut SqliteConnection) -> Loading<'_, Vec<PendingReplica>> {
-    Box::pin(async move { sqlx::query_as(sql::REPLICAS_PENDING).fetch_all(conn).await })
+    query(sql::REPLICAS_PENDING, ()).all(conn)
 }
 
 /// Loads the nodes whose desired state may have changed after log entry `after`, each with the index of its
 /// last change.
 pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec<(String, u64)>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::DESIRED_SINCE)
-            .bind(integer(after))
-            .fetch_all(conn)
-            .await
-    })
+    query(sql::DESIRED_SINCE, after).all(conn)
 }
 
 /// Loads up to `limit` events with sequence numbers above `after`, oldest first.
@@ -443,33 +377,30 @@ pub fn events_of<'a>(
     after: u64,
     limit: u64,
 ) -> Loading<'a, Vec<Event>> {
-    let (query, bound) = match (newest_first, after) {
-        (true, 0) => (sql::EVENTS_BEFORE, i64::MAX),
-        (true, _) => (sql::EVENTS_BEFORE, integer(after)),
-        (false, _) => (sql::EVENTS_AFTER, integer(after)),
+    let statement = if newest_first {
+        sql::EVENTS_BEFORE
+    } else {
+        sql::EVENTS_AFTER
     };
-    Box::pin(
-        sqlx::query_as(query)
-            .bind(bound)
-            .bind(object)
-            .bind(integer(limit))
-            .bind(filter.text)
-            .bind(filter.since)
-            .bind(filter.until)
-            .bind(match min_severity {
-                Severity::Info => "info warning error",
-                Severity::Warning => "warning error",
-                Severity::Error => "error",
-            })
-            .fetch_all(conn),
-    )
+    let bound = if newest_first && after == 0 {
+        u64::MAX
+    } else {
+        after
+    };
+    let severities = match min_severity {
+        Severity::Info => "info warning error",
+        Severity::Warning => "warning error",
+        Severity::Error => "error",
+    };
+    let LogFilter { text, since, until } = filter;
+    query(statement, (bound, object, limit, text, since, until, severities)).all(conn)
 }
 
 /// Loads the sequence number of the newest event, or 0 if no event exists.
 pub fn last_event(conn: &mut SqliteConnection) -> Loading<'_, u64> {
     Box::pin(async move {
-        Ok(sqlx::query_scalar::<_, Option<u64>>(sql::EVENTS_LAST)
-            .fetch_one(conn)
+        Ok(query(sql::EVENTS_LAST, ())
+            .value::<Option<u64>>(conn)
             .await?
             .unwrap_or(0))
     })
@@ -478,13 +409,8 @@ pub fn last_event(conn: &mut SqliteConnection) -> Loading<'_, u64> {
 /// Counts the volumes and the replicas.
 pub fn counts(conn: &mut SqliteConnection) -> Loading<'_, (u64, u64)> {
     Box::pin(async move {
-        let volumes = sqlx::query_scalar(sql::COUNT_VOLUMES)
-            .fetch_one(&mut *conn)
-            .await?;
-        Ok((
-            volumes,
-            sqlx::query_scalar(sql::COUNT_REPLICAS).fetch_one(conn).await?,
-        ))
+        let volumes = query(sql::COUNT_VOLUMES, ()).value(conn).await?;
+        Ok((volumes, query(sql::COUNT_REPLICAS, ()).value(conn).await?))
     })
 }
 
@@ -494,8 +420,8 @@ pub async fn ejected_at(
     volume: VolumeId,
     replica: ReplicaId,
 ) -> sqlx::Result<Option<String>> {
-    let query = sqlx::query_scalar(sql::EJECTED_AT)
-        .bind(volume.to_string())
-        .bind(replica.0);
-    Ok(query.fetch_optional(conn).await?.flatten())
+    Ok(query(sql::EJECTED_AT, (volume, replica))
+        .optional_value(conn)
+        .await?
+        .flatten())
 }

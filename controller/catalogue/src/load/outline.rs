@@ -7,7 +7,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, View, VolumeId};
 
-use crate::query::{Loading, Result, malformed};
+use crate::db::{Json, Loading, Result, malformed, query};
 use crate::sql;
 
 /// The outline of a volume, or of a deleted volume that still has snapshots.
@@ -69,17 +69,12 @@ impl FromRow<'_, SqliteRow> for Outline {
 /// Loads all outlines.
 pub fn all(conn: &mut SqliteConnection) -> Loading<'_, Vec<Outline>> {
     Box::pin(async move {
-        let ids: String = sqlx::query_scalar(sql::OUTLINE_IDS).fetch_one(&mut *conn).await?;
-        sqlx::query_as(sql::OUTLINES).bind(ids).fetch_all(conn).await
+        let ids: String = query(sql::OUTLINE_IDS, ()).value(conn).await?;
+        query(sql::OUTLINES, ids).all(conn).await
     })
 }
 
 /// Loads the outlines of these volumes. Unknown IDs are ignored.
 pub fn of<'a>(conn: &'a mut SqliteConnection, ids: &BTreeSet<VolumeId>) -> Loading<'a, Vec<Outline>> {
-    let ids: serde_json::Value = ids.iter().map(ToString::to_string).collect();
-    Box::pin(
-        sqlx::query_as(sql::OUTLINES)
-            .bind(ids.to_string())
-            .fetch_all(conn),
-    )
+    query(sql::OUTLINES, Json(ids)).all(conn)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sqlx::SqliteConnection;
 
-use crate::query::Loading;
+use crate::db::{Json, Loading, query};
 use crate::sql;
 
 /// Loads the address of the replica server of each of these nodes that has one.
@@ -16,8 +16,7 @@ pub fn data_addresses<'a>(
         if nodes.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let query = sqlx::query_as(sql::DATA_ADDRESSES).bind(serde_json::Value::from(nodes).to_string());
-        let rows: Vec<(String, String)> = query.fetch_all(conn).await?;
+        let rows: Vec<(String, String)> = query(sql::DATA_ADDRESSES, Json(nodes)).all(conn).await?;
         Ok(rows.into_iter().collect())
     })
 }
@@ -31,7 +30,6 @@ pub fn nodes_of_volumes<'a>(
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let query = sqlx::query_as(sql::NODES_OF_VOLUMES).bind(serde_json::Value::from(ids).to_string());
-        query.fetch_all(conn).await
+        query(sql::NODES_OF_VOLUMES, Json(ids)).all(conn).await
     })
 }

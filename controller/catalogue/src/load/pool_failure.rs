@@ -3,8 +3,7 @@
 use sqlx::{Row as _, SqliteConnection};
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-use super::decode::uuid;
-use crate::query::{Loading, from_columns};
+use crate::db::{Loading, from_columns, query, uuid};
 use crate::sql;
 
 /// Whether a pool works, as last recorded.
@@ -20,12 +19,7 @@ pub struct PoolCondition {
     pub failed_since: Option<String>,
 }
 
-from_columns!(PoolCondition {
-    name,
-    node,
-    ready,
-    failed_since
-});
+from_columns! { PoolCondition: name, node, ready, failed_since }
 
 /// A replica on storage that has been replaced.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,13 +34,13 @@ pub struct LostReplica {
 
 /// The condition of every pool.
 pub fn conditions(conn: &mut SqliteConnection) -> Loading<'_, Vec<PoolCondition>> {
-    Box::pin(async move { sqlx::query_as(sql::POOL_CONDITIONS).fetch_all(conn).await })
+    query(sql::POOL_CONDITIONS, ()).all(conn)
 }
 
 /// Lost replicas that still belong to their volumes.
 pub fn lost_replicas(conn: &mut SqliteConnection) -> Loading<'_, Vec<LostReplica>> {
     Box::pin(async move {
-        let rows = sqlx::query(sql::LOST_REPLICAS).fetch_all(conn).await?;
+        let rows = query(sql::LOST_REPLICAS, ()).rows(conn).await?;
         rows.iter()
             .map(|row| {
                 Ok(LostReplica {

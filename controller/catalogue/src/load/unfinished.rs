@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use sqlx::SqliteConnection;
 
 use super::volumes;
+use crate::db::query;
 use crate::row::Volume;
 use crate::sql;
 
@@ -67,7 +68,7 @@ pub struct Unfinished {
 
 /// Loads the volumes with an unfinished operation.
 pub async fn unfinished(conn: &mut SqliteConnection) -> Result<Unfinished, sqlx::Error> {
-    let found: Vec<(u8, String)> = sqlx::query_as(QUERY.as_str()).fetch_all(&mut *conn).await?;
+    let found: Vec<(u8, String)> = query(QUERY.as_str(), ()).all(conn).await?;
     let mut lists: [Vec<Volume>; LISTS.len()] = Default::default();
     for (position, list) in (0..).zip(&mut lists) {
         let ids = found.iter().filter(|(of, _)| *of == position);

@@ -65,22 +65,12 @@ fn tenant(name: &str) -> StoredTenantSpec {
     }
 }
 
-#[tokio::test]
-async fn every_sql_statement_is_valid_for_the_schema() {
+/// Checks that the named statements are valid for the schema.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn prepare(statements: &[(&str, &'static str)]) {
     let mut c = Catalogue::new().await;
-    assert!(sql::ALL.len() > 40);
-    for (name, statement) in [
-        sql::ALL,
-        sql::damage::ALL,
-        sql::logins::ALL,
-        sql::mirrors::ALL,
-        sql::schedules::ALL,
-    ]
-    .concat()
-    {
-        let prepared = (&mut c.conn)
-            .prepare(AssertSqlSafe(statement.to_owned()).into_sql_str())
-            .await;
+    for (name, statement) in statements {
+        let prepared = (&mut c.conn).prepare(statement.into_sql_str()).await;
         assert!(prepared.is_ok(), "{name}: {:?}", prepared.err());
     }
 }
