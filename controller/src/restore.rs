@@ -12,7 +12,7 @@
 use std::path::Path;
 
 use stor_api::backup::{self, BackupError, Description};
-use stor_catalogue::command::NewTimeline;
+use stor_catalogue::recovery::NewTimeline;
 use stor_catalogue::{Action, Catalogue, Command, Rejected, ca};
 use stor_cluster::cluster::{ClusterError, now};
 use stor_cluster::credentials;

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_catalogue::command::AddSigningKey;
-use stor_catalogue::feature_version;
-use stor_catalogue::{Action, Catalogue, Command, Rejected};
+use stor_catalogue::signing_key::AddSigningKey;
+use stor_catalogue::{Action, Catalogue, Command, Rejected, feature_version};
 use stor_cluster::cluster::{Cluster, now};
 use stor_cluster::credentials::{self, ControllerCredentials, IdentityError};
 use stor_cluster::security::signing_key::{self, SigningKeyError};

@@ -4,32 +4,54 @@ use sqlx::SqliteConnection;
 use stor_input::text::printable;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
-use crate::command::{
-    AcceptRollback, Action, ChangePool, ChangeRemote, ChangeSecondary, CloneVolume, CordonNode,
-    CreateSnapshots, DeleteAnnotation, DeletePool, DeleteSnapshot, Detach, EndScrub, Note, PlaceReplica,
-    ProtectVolume, RemoveReplica, ReplacePool, SetReplicaCount, StartExport, StartImport, StartScrub,
-    UndoRollBack,
-};
-use crate::db::{Loading, from_columns, query};
+use crate::command::{Action, By, Note};
+use crate::context::Apply;
+use crate::db::{Loading, from_columns, query, statements};
+use crate::feature_version::DENIAL_RETENTION;
 use crate::log_filter::LogFilter;
+use crate::objects::annotation::DeleteAnnotation;
+use crate::objects::attachment::{ChangeSecondary, Detach};
+use crate::objects::node::CordonNode;
+use crate::objects::pool::{ChangePool, DeletePool, ReplacePool};
+use crate::objects::remote::ChangeRemote;
+use crate::objects::replica::{AcceptRollback, PlaceReplica, RemoveReplica};
+use crate::objects::scrub::{EndScrub, StartScrub};
+use crate::objects::snapshot::{CloneVolume, CreateSnapshots, DeleteSnapshot, UndoRollBack};
+use crate::objects::transfer::{StartExport, StartImport};
+use crate::objects::volume::{ProtectVolume, SetReplicaCount};
 use crate::outcome::{Outcome, Reply};
-use crate::sql;
 
 /// Number of changes that the audit log keeps at least. The controllers' own logs contain all of them.
-pub(super) const MAX_AUDIT_ENTRIES: u64 = 20_000;
-
+const MAX_AUDIT_ENTRIES: u64 = 20_000;
 /// Maximum number of denied requests that are kept in addition, so that they cannot displace changes.
-pub(super) const MAX_DENIAL_ENTRIES: u64 = 1_000;
-
-/// The name of the [`Action::Note`] that records a denied request. It is stored and must not change.
+const MAX_DENIAL_ENTRIES: u64 = 1_000;
+/// The name of the [`crate::Action::Note`] that records a denied request. It is stored and must not change.
 pub const DENIED_REQUEST: &str = "denied-request";
-
 /// Maximum stored length of each text of an entry, in characters.
 const MAX_TEXT_CHARS: usize = 300;
+/// Maximum number of logins and logouts in the log. A viewer could otherwise displace all changes.
+const MAX_LOGIN_ENTRIES: u32 = 2000;
 
-/// Returns a text as it is stored: safe to print on a terminal, and limited in length.
-pub(super) fn stored_text(text: &str) -> String {
-    printable(text).chars().take(MAX_TEXT_CHARS).collect()
+statements! {
+    ADD_AUDIT = "INSERT INTO audit (seq, time, who, origin, request, change, outcome) \
+        SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ?, ? FROM audit";
+    TRIM_AUDIT = "DELETE FROM audit WHERE seq <= (SELECT MAX(seq) FROM audit) - ?";
+    TRIM_AUDIT_TO_COUNT = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq \
+        LIMIT MAX(0, COALESCE((SELECT count FROM totals WHERE kind = 'audit'), 0) - ?))";
+    TRIM_AUDIT_OF_CHANGE = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit WHERE change = ? \
+        ORDER BY seq DESC LIMIT -1 OFFSET ?)";
+    AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ?1 \
+        AND instr(lower(printf('%s %s %s %s %s', who, origin, request, change, outcome)), lower(?3)) \
+        AND time >= ?4 AND (?5 = '' OR time <= ?5) ORDER BY seq LIMIT ?2";
+    AUDIT_BEFORE = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq < ?1 \
+        AND instr(lower(printf('%s %s %s %s %s', who, origin, request, change, outcome)), lower(?3)) \
+        AND time >= ?4 AND (?5 = '' OR time <= ?5) ORDER BY seq DESC LIMIT ?2";
+    VOLUME_NAME = "SELECT name FROM volumes WHERE id = ?";
+    SNAPSHOT_LABEL = "SELECT volume_name || '@' || name FROM snapshots WHERE id = ?";
+    /// Keeps the newest `?` logins and logouts in the audit log.
+    TRIM_AUDITED_LOGINS = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit \
+        WHERE change LIKE 'log-in %' OR change LIKE 'end-session %' AND request LIKE '%/own-session%' \
+        ORDER BY seq DESC LIMIT -1 OFFSET ?)";
 }
 
 /// An entry of the audit log.
@@ -59,8 +81,60 @@ from_columns! { AuditEntry: seq, time, who, origin, request, change, outcome }
 pub struct Summary {
     operation: String,
     subject: Subject,
-    /// The outcome given in an [`Action::Note`], for operations outside the catalogue.
+    /// The outcome given in an [`crate::Action::Note`], for operations outside the catalogue.
     note_outcome: Option<String>,
+}
+
+impl Summary {
+    /// Summarises an action.
+    pub fn of(action: &Action) -> Self {
+        if let Action::Note(Note { name, outcome }) = action {
+            return Self {
+                operation: name.clone(),
+                subject: Subject::Name(String::new()),
+                note_outcome: outcome.clone(),
+            };
+        }
+        let value = serde_json::to_value(action).unwrap_or_default();
+        let text = |path: &str| value.pointer(path).and_then(serde_json::Value::as_str);
+        let names = ["/name", "/wish/name", "/tenant"];
+        let name = || names.into_iter().filter_map(text).find(|name| !name.is_empty());
+        Self {
+            operation: text("/action").unwrap_or("unknown").to_owned(),
+            subject: Subject::of(action)
+                .unwrap_or_else(|| Subject::Name(name().unwrap_or_default().to_owned())),
+            note_outcome: None,
+        }
+    }
+
+    /// The name of the action, followed by the name of its object. A volume or snapshot that does not exist
+    /// is identified by its ID.
+    pub fn change<'a>(&'a self, conn: &'a mut SqliteConnection) -> Loading<'a, String> {
+        Box::pin(async move {
+            let (statement, id, suffix) = match &self.subject {
+                Subject::Name(name) => return Ok(self.with(name)),
+                Subject::Volume(id, suffix) => (VOLUME_NAME, id.to_string(), suffix),
+                Subject::Snapshot(id, suffix) => (SNAPSHOT_LABEL, id.to_string(), suffix),
+            };
+            let name: Option<String> = query(statement, &id).optional_value(conn).await?;
+            Ok(self.with(&format!("{}{suffix}", name.unwrap_or(id))))
+        })
+    }
+
+    fn with(&self, subject: &str) -> String {
+        let text = format!("{} {subject}", self.operation);
+        stored_text(text.trim_end_matches(' '))
+    }
+
+    /// The outcome of the action, as stored in the audit log.
+    pub fn outcome(&self, reply: &Reply) -> String {
+        let text = match reply {
+            Ok(Outcome::Unchanged) => "unchanged".to_owned(),
+            Ok(_) => self.note_outcome.clone().unwrap_or_else(|| "done".to_owned()),
+            Err(rejected) => format!("refused: {rejected}"),
+        };
+        stored_text(&text)
+    }
 }
 
 /// The object that an action applies to.
@@ -189,56 +263,9 @@ impl Subject {
     }
 }
 
-impl Summary {
-    /// Summarises an action.
-    pub fn of(action: &Action) -> Self {
-        if let Action::Note(Note { name, outcome }) = action {
-            return Self {
-                operation: name.clone(),
-                subject: Subject::Name(String::new()),
-                note_outcome: outcome.clone(),
-            };
-        }
-        let value = serde_json::to_value(action).unwrap_or_default();
-        let text = |path: &str| value.pointer(path).and_then(serde_json::Value::as_str);
-        let names = ["/name", "/wish/name", "/tenant"];
-        let name = || names.into_iter().filter_map(text).find(|name| !name.is_empty());
-        Self {
-            operation: text("/action").unwrap_or("unknown").to_owned(),
-            subject: Subject::of(action)
-                .unwrap_or_else(|| Subject::Name(name().unwrap_or_default().to_owned())),
-            note_outcome: None,
-        }
-    }
-
-    /// The name of the action, followed by the name of its object. A volume or snapshot that does not exist
-    /// is identified by its ID.
-    pub fn change<'a>(&'a self, conn: &'a mut SqliteConnection) -> Loading<'a, String> {
-        Box::pin(async move {
-            let (statement, id, suffix) = match &self.subject {
-                Subject::Name(name) => return Ok(self.with(name)),
-                Subject::Volume(id, suffix) => (sql::VOLUME_NAME, id.to_string(), suffix),
-                Subject::Snapshot(id, suffix) => (sql::SNAPSHOT_LABEL, id.to_string(), suffix),
-            };
-            let name: Option<String> = query(statement, &id).optional_value(conn).await?;
-            Ok(self.with(&format!("{}{suffix}", name.unwrap_or(id))))
-        })
-    }
-
-    fn with(&self, subject: &str) -> String {
-        let text = format!("{} {subject}", self.operation);
-        stored_text(text.trim_end_matches(' '))
-    }
-
-    /// The outcome of the action, as stored in the audit log.
-    pub fn outcome(&self, reply: &Reply) -> String {
-        let text = match reply {
-            Ok(Outcome::Unchanged) => "unchanged".to_owned(),
-            Ok(_) => self.note_outcome.clone().unwrap_or_else(|| "done".to_owned()),
-            Err(rejected) => format!("refused: {rejected}"),
-        };
-        stored_text(&text)
-    }
+/// Returns a text as it is stored: safe to print on a terminal, and limited in length.
+pub(crate) fn stored_text(text: &str) -> String {
+    printable(text).chars().take(MAX_TEXT_CHARS).collect()
 }
 
 /// Loads the entries that match `filter`. The list continues after the sequence number `after`, or starts from its
@@ -250,17 +277,69 @@ pub fn audit<'a>(
     after: u64,
     limit: u64,
 ) -> Loading<'a, Vec<AuditEntry>> {
-    let statement = if newest_first {
-        sql::AUDIT_BEFORE
-    } else {
-        sql::AUDIT_AFTER
-    };
+    let statement = if newest_first { AUDIT_BEFORE } else { AUDIT_AFTER };
     let bound = if newest_first && after == 0 {
         u64::MAX
     } else {
         after
     };
     query(statement, (bound, limit, filter.text, filter.since, filter.until)).all(conn)
+}
+
+impl Apply<'_> {
+    /// Records a requested change and its outcome. Commands that changed nothing and rejected commands of
+    /// tenants are not recorded, because a client that repeats them could push all other entries out of the
+    /// log.
+    pub(crate) async fn audit(
+        &mut self,
+        principal: &By,
+        action: &Action,
+        reply: &Reply,
+    ) -> Result<(), sqlx::Error> {
+        let tenant_rejected = reply.is_err() && principal.tenant.is_some();
+        if tenant_rejected || matches!(reply, Ok(Outcome::Unchanged)) {
+            return Ok(());
+        }
+        let summary = Summary::of(action);
+        let change = summary.change(self.conn).await?;
+        query(
+            ADD_AUDIT,
+            (
+                self.at,
+                stored_text(&principal.actor),
+                stored_text(&principal.origin),
+                stored_text(&principal.request),
+                change,
+                summary.outcome(reply),
+            ),
+        )
+        .execute(self.conn)
+        .await?;
+        self.trim_audit(action).await
+    }
+
+    /// Removes the oldest entries. Denied requests and logins have their own limits.
+    async fn trim_audit(&mut self, action: &Action) -> Result<(), sqlx::Error> {
+        if matches!(action, Action::Note(Note { name, .. }) if name == DENIED_REQUEST)
+            && self.feature_version >= DENIAL_RETENTION
+        {
+            query(TRIM_AUDIT_OF_CHANGE, (DENIED_REQUEST, MAX_DENIAL_ENTRIES))
+                .execute(self.conn)
+                .await?;
+        }
+        if matches!(action, Action::LogIn(_) | Action::EndSession { .. }) {
+            query(TRIM_AUDITED_LOGINS, MAX_LOGIN_ENTRIES)
+                .execute(self.conn)
+                .await?;
+        }
+        let (statement, limit) = if self.feature_version >= DENIAL_RETENTION {
+            (TRIM_AUDIT_TO_COUNT, MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES)
+        } else {
+            (TRIM_AUDIT, MAX_AUDIT_ENTRIES)
+        };
+        query(statement, limit).execute(self.conn).await?;
+        Ok(())
+    }
 }
 
 #[cfg(test)]

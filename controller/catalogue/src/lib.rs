@@ -3,7 +3,7 @@
 //!
 //! A [`Command`] is the only way to change it. [`apply`] is deterministic: it maps rows and a command to new
 //! rows and a [`Reply`], without a clock or random numbers, so replaying the log reproduces the database.
-//! Queries are in [`load`].
+//! Each object has a module with its row, its queries and its commands.
 //!
 //! State that satellites observe (heartbeats, free space, progress) is not stored here.
 
@@ -12,36 +12,18 @@
     reason = "this crate records what the verdicts are made from"
 )]
 
-pub mod annotation;
-pub mod api_token;
-mod apply;
 pub mod audit;
-pub mod backup;
-pub mod ca;
-pub mod checksums;
 pub mod command;
+mod context;
 mod db;
-pub mod engine_rollout;
 pub mod feature_version;
-pub mod last_backup;
-pub mod load;
 pub mod log_filter;
-pub mod login;
-pub mod mirror;
 mod mutations;
+mod objects;
 pub mod outcome;
-pub mod row;
-pub mod schedule;
-pub mod scrub;
-pub mod snapshot;
-pub mod source_network;
-mod sql;
-pub mod target;
-pub mod tenant;
+mod state_machine;
 #[cfg(test)]
 mod tests;
-pub mod transfer;
-pub mod webhook;
 
 // For the test fixture, which other crates compile too.
 #[cfg(test)]
@@ -53,17 +35,15 @@ use sqlx::SqliteConnection;
 use sqlx::migrate::Migrator;
 use stor_raft::Application;
 
-pub use apply::{apply, check, is_newer_view};
 pub use command::{Action, Command};
 pub use db::Loading;
+pub use objects::*;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
+pub use state_machine::{apply, check};
 
 /// The schema migrations.
 pub static MIGRATOR: LazyLock<Migrator> =
     LazyLock::new(|| stor_raft::migrator(include!(concat!(env!("OUT_DIR"), "/migrations.rs"))));
-
-/// Maximum number of stored events. The oldest are deleted first.
-pub const MAX_EVENTS: u64 = 10_000;
 
 /// The catalogue as a Raft state machine.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use sqlx::ConnectOptions as _;
 use stor_api::backup::{self, Description};
-use stor_catalogue::{Catalogue, load};
+use stor_catalogue::{Catalogue, cluster, recovery};
 use thiserror::Error;
 use uuid::Uuid;
 
@@ -123,15 +123,15 @@ async fn create_at(
         .map_err(|error| unusable(&error))
 }
 
-async fn identify(path: &Path) -> Result<Option<(Uuid, stor_catalogue::row::Timeline)>, sqlx::Error> {
+async fn identify(path: &Path) -> Result<Option<(Uuid, stor_catalogue::recovery::Timeline)>, sqlx::Error> {
     let options = sqlx::sqlite::SqliteConnectOptions::new()
         .filename(path)
         .read_only(true)
         .immutable(true);
     let mut conn = options.connect().await?;
-    let found = load::cluster_id(&mut conn)
+    let found = cluster::cluster_id(&mut conn)
         .await?
-        .zip(load::timeline(&mut conn).await?);
+        .zip(recovery::timeline(&mut conn).await?);
     sqlx::Connection::close(conn).await?;
     Ok(found)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::load;
+use stor_catalogue::{pool, volume};
 use stor_decisions::status;
 use tokio::time::MissedTickBehavior;
 
@@ -33,10 +33,10 @@ async fn sample(cluster: &Cluster, meter: &mut Meter) -> Result<(), ClusterError
     let time = now();
     let active = meter.measure(&view.observations, Instant::now());
     let ids: BTreeSet<String> = active.keys().map(|(volume, _)| volume.to_string()).collect();
-    let rows = load::volumes(view.rows(), &Vec::from_iter(ids)).await?;
+    let rows = volume::volumes(view.rows(), &Vec::from_iter(ids)).await?;
     cluster.io_history().push(time, active, &rows, &view.observations);
     if cluster.io_history().day.is_due() {
-        let pools = load::pools(view.rows()).await?;
+        let pools = pool::pools(view.rows()).await?;
         let pools: Vec<_> = pools
             .iter()
             .map(|row| status::pool(row, &view.observations))

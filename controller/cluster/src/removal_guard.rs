@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::snapshot::{Judged, judge};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use stor_catalogue::feature_version::NEWEST;
-use stor_catalogue::{Action, load};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::observed::ControllerSoftware;
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{LevelReply, LevelRequest};
@@ -51,7 +51,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 /// Tries to raise the feature version, which all of `polled` support. Returns true if it is now the newest that this
 /// binary supports.
 async fn raise(cluster: &Cluster, polled: &[MemberInfo]) -> Result<bool, ClusterError> {
-    let current = load::feature_version(cluster.read_view().await?.rows()).await?;
+    let current = cluster::feature_version(cluster.read_view().await?.rows()).await?;
     if current >= NEWEST {
         return Ok(true);
     }

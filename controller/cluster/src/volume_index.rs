@@ -13,9 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 
 use sqlx::SqliteConnection;
-use stor_catalogue::is_newer_view;
-use stor_catalogue::load::changes;
-use stor_catalogue::load::outline::{self, Outline, Steady};
+use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::volume::outline::{Outline, Steady};
 use stor_decisions::observed::failures::has_failed;
 use stor_decisions::observed::{NodeReport, Observations, SharedMap};
 use stor_decisions::wait_clock::OVERDUE_AFTER;
@@ -62,10 +61,10 @@ impl VolumeIndex {
     /// Builds the index. `conn` must be in a transaction.
     pub(crate) async fn load(conn: &mut SqliteConnection) -> sqlx::Result<Self> {
         let mut index = Self {
-            position: changes::position(conn).await?,
+            position: stor_catalogue::volume::changes::position(conn).await?,
             ..Self::default()
         };
-        for outline in outline::all(conn).await? {
+        for outline in stor_catalogue::volume::outline::all(conn).await? {
             index.insert(outline);
         }
         Ok(index)
@@ -73,11 +72,12 @@ impl VolumeIndex {
 
     /// Applies the changes since the last call. `conn` must be in a transaction. Cancel-safe.
     pub(crate) async fn update(&mut self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
-        let Some((changed, position)) = changes::since(conn, self.position).await? else {
+        let Some((changed, position)) = stor_catalogue::volume::changes::since(conn, self.position).await?
+        else {
             *self = Self::load(conn).await?;
             return Ok(());
         };
-        let outlines = outline::of(conn, &changed).await?;
+        let outlines = stor_catalogue::volume::outline::of(conn, &changed).await?;
         for volume in changed {
             self.remove(volume);
         }

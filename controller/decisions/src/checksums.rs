@@ -1,7 +1,7 @@
 //! What the reports of nodes and engines say about the checksums and the damage of a volume.
 
 use stor_catalogue::checksums::{CheckState, ChecksumPhase, Damage, MAX_LOST_SECTORS, SnapshotCheck};
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{
     ChecksumMode, EngineState, EngineStatus, ReplicaChecksums, ReplicaState, SnapshotReplicaState,
     SnapshotReplicaStatus,

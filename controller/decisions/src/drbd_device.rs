@@ -4,7 +4,7 @@
 //! are therefore checked wherever they are read.
 
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::DeviceUse;
 
 use crate::observed::Observations;

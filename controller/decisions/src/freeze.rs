@@ -3,9 +3,8 @@
 
 use stor_api::name::TransportKind;
 use stor_api::objects::SnapshotFreeze;
-use stor_catalogue::command::FreezePhase;
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
+use stor_catalogue::snapshot::{FreezePhase, Snapshot, SnapshotPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::Features;
 use stor_proto::satellite::{Freeze, FreezeProgress, FreezeStep};
 use stor_replication::ids::SnapshotId;

@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 use stor_api::name;
 use stor_backup::lineage::{self, Marker};
 use stor_backup::{Description, Record};
-use stor_catalogue::command::{
-    AdvanceMirrors, InPlace, MirrorStep, RemoteFindings, Retention, StoredScheduleSpec,
-};
-use stor_catalogue::mirror::Mirror;
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::backup::InPlace;
+use stor_catalogue::mirror::{AdvanceMirrors, Mirror, MirrorStep, RemoteFindings};
+use stor_catalogue::schedule::{Retention, StoredScheduleSpec};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
+use stor_catalogue::volume::{Volume, VolumePhase};
 use uuid::Uuid;
 
 use crate::schedule::{Cron, MAX_NAME};

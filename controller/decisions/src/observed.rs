@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::StoredRemoteSpec;
-use stor_catalogue::is_newer_view;
+use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::remote::StoredRemoteSpec;
 use stor_proto::Features;
 use stor_proto::satellite::{
     BackupJobStatus, EngineState, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,

@@ -3,7 +3,7 @@
 //! A node is offline without its satellite, but its engines and guests may keep running. The in-sync replicas hear
 //! from the primary's engine, and that engine hears from the secondaries.
 
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{DeviceUse, EngineActivity};
 
 use crate::drbd_device::last_use;

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use stor_catalogue::checksums::{CopyCondition, Damage};
-use stor_catalogue::command::{ClassTimeouts, RateLimits, StoredVolumeSpec, VolumeFormat};
-use stor_catalogue::row::{MinInSyncPolicy, ReplicaLocation, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::class::ClassTimeouts;
+use stor_catalogue::replica::{ReplicaLocation, ReplicaPhase};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::volume::{
+    MinInSyncPolicy, RateLimits, StoredVolumeSpec, Volume, VolumeFormat, VolumePhase,
+};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;

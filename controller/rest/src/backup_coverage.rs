@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use stor_api::objects::{LastBackup, VolumeDetails, VolumeState};
 use stor_catalogue::schedule::{self, Schedule};
-use stor_catalogue::{backup, last_backup, row};
+use stor_catalogue::volume::Volume;
+use stor_catalogue::{last_backup, remote};
 use stor_cluster::cluster::{ClusterError, ReadView};
 use stor_decisions::observed::Observations;
 use stor_decisions::schedule::Cron;
@@ -26,13 +27,13 @@ impl Coverage {
     pub(crate) async fn load(
         view: &mut ReadView,
         tenant: Option<&str>,
-        volumes: &[row::Volume],
+        volumes: &[Volume],
     ) -> Result<Self, ClusterError> {
         let ids: Vec<_> = volumes.iter().map(|volume| volume.row.volume).collect();
         let mut backups = last_backup::of_volumes(view.rows(), Some(&ids)).await?;
         let mut schedules = schedule::schedules(view.rows()).await?;
         if tenant.is_some() {
-            let remotes = backup::remotes(view.rows()).await?;
+            let remotes = remote::remotes(view.rows()).await?;
             let is_granted = |name: &String| {
                 remotes
                     .iter()
@@ -45,7 +46,7 @@ impl Coverage {
     }
 
     /// Builds the API object of a volume.
-    pub(crate) fn details(&self, row: &row::Volume, observed: &Observations) -> VolumeDetails {
+    pub(crate) fn details(&self, row: &Volume, observed: &Observations) -> VolumeDetails {
         let mut details = status::volume_details(row, observed);
         let last = self.backups.get(&row.row.volume).cloned();
         details.last_backup = last.map(|last| LastBackup::new(last.remote, last.name, last.created));

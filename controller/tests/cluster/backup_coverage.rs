@@ -8,7 +8,7 @@ use stor_api::calls;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{BackupSpec, VolumeState};
 use stor_catalogue::Action;
-use stor_catalogue::command::{JobEnd, JobResult};
+use stor_catalogue::backup::{JobEnd, JobResult};
 
 use crate::access::bearer;
 use crate::controllers::{Controller, cluster, storage, until};

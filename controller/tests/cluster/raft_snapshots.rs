@@ -5,7 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sqlx::{Connection, SqliteConnection};
-use stor_catalogue::command::*;
+use stor_catalogue::attachment::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
+use stor_catalogue::node::{ChangeNode, NodeKind, StoredNodeSpec};
+use stor_catalogue::pool::{PoolKind, StoredPoolSpec};
+use stor_catalogue::recovery::{AdoptedReplica, Adoption, NewTimeline};
+use stor_catalogue::replica::{ChangeView, PlaceReplica, ReplicasObserved};
+use stor_catalogue::volume::{DeleteVolume, NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::{Action, Catalogue, Command};
 use stor_raft::{install_copy, prepare, replay};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};

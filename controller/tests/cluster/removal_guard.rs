@@ -4,10 +4,11 @@
 use serde_json::json;
 use stor_api::maintenance::PoolReplacement;
 use stor_api::objects::OrphanRemoval;
-use stor_catalogue::command::{ChangeView, CreateSnapshots, NewSnapshot, ScheduleRun, StartScheduleRun};
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self, SnapshotFilter, SnapshotPhase};
-use stor_catalogue::{Action, load, schedule};
+use stor_catalogue::Action;
+use stor_catalogue::replica::ChangeView;
+use stor_catalogue::schedule::{self, ScheduleRun, StartScheduleRun};
+use stor_catalogue::snapshot::{self, CreateSnapshots, NewSnapshot, SnapshotFilter, SnapshotPhase};
+use stor_catalogue::volume::{self, Volume};
 use stor_cluster::cluster::ReadView;
 use stor_proto::Features;
 use stor_proto::satellite::StatusKey;
@@ -69,7 +70,7 @@ impl Fixture {
     }
 
     async fn volume(&self) -> Volume {
-        load::volume_named(self.view().await.rows(), "db1")
+        volume::volume_named(self.view().await.rows(), "db1")
             .await
             .unwrap()
             .unwrap()

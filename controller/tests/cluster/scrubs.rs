@@ -1,6 +1,6 @@
 //! Tests of scheduled scrubs.
 
-use stor_catalogue::command::{NewVolume, Placement, StoredVolumeSpec};
+use stor_catalogue::volume::{NewVolume, Placement, StoredVolumeSpec};
 use stor_catalogue::{Action, Command};
 use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
@@ -31,7 +31,7 @@ async fn volume_overdue_for_a_scrub_is_scrubbed_automatically() {
         },
         min_in_sync: 1,
         placements: pools.iter().map(placement).collect(),
-        format: stor_catalogue::command::VolumeFormat::default(),
+        format: stor_catalogue::volume::VolumeFormat::default(),
         checksums: false,
     };
     // Use an old timestamp, as in the log of a cluster that has run for years.

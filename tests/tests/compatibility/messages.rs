@@ -43,9 +43,9 @@ fn raft_commands_are_unchanged() -> anyhow::Result<()> {
 #[test]
 fn catalogue_rows_are_unchanged() -> anyhow::Result<()> {
     round_trip_since::<stor_catalogue::checksums::Damage>(Release::V0_3, "row-damage")?;
-    round_trip_since::<stor_catalogue::checksums::PoolErrors>(Release::V0_3, "row-pool-errors")?;
+    round_trip_since::<stor_catalogue::pool::PoolErrors>(Release::V0_3, "row-pool-errors")?;
     round_trip_since::<stor_catalogue::mirror::Mirror>(Release::V0_3, "row-mirror")?;
-    round_trip_since::<stor_catalogue::row::RestoreState>(Release::V0_3, "row-restore")?;
+    round_trip_since::<stor_catalogue::volume::RestoreState>(Release::V0_3, "row-restore")?;
     round_trip_since::<stor_catalogue::target::Target>(Release::V0_3, "row-target")
 }
 

@@ -3,7 +3,13 @@
 use super::fixture::{assert_totals_are_exact, back, create_snapshots, of, with_snapshot};
 use super::*;
 use crate::annotation::AnnotationKind::{self, Class, Cluster, Node, Pool, Snapshot, Volume};
-use crate::annotation::{self, Annotation, AnnotationWrite};
+use crate::annotation::{Annotation, AnnotationWrite, DeleteAnnotation};
+use crate::class::DeleteClass;
+use crate::command::By;
+use crate::node::DeleteNode;
+use crate::snapshot::{DELETE_SNAPSHOT, DeleteSnapshot};
+use crate::tenant::DeleteTenant;
+use crate::volume::{DeleteVolume, ForcedDelete};
 
 fn write(kind: AnnotationKind, name: &str, value: &str, expect: u64) -> AnnotationWrite {
     AnnotationWrite {
@@ -310,7 +316,7 @@ async fn annotation_stays_until_the_last_snapshot_of_its_name_is_gone() {
         run_as(&mut c, None, action).await.unwrap();
     }
     for (group, stays) in [(1, true), (2, false)] {
-        let removal = sqlx::query(sql::DELETE_SNAPSHOT).bind(of(group, 1).to_string());
+        let removal = sqlx::query(DELETE_SNAPSHOT).bind(of(group, 1).to_string());
         assert_eq!(removal.execute(&mut c.conn).await.unwrap().rows_affected(), 1);
         assert_eq!(get(&mut c, Snapshot, "v1@a").await.is_some(), stays);
     }

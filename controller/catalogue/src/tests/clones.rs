@@ -3,8 +3,11 @@
 use stor_replication::ids::SnapshotId;
 
 use super::*;
-use crate::command::CloneSpec;
-use crate::snapshot::{self, Snapshot, SnapshotPhase};
+use crate::replica::ReplicasObserved;
+use crate::snapshot::{
+    CloneSpec, CloneVolume, DeleteSnapshot, FailClone, NewSnapshot, Restore, Snapshot, SnapshotPhase,
+};
+use crate::volume::NewVolume;
 
 fn snap(n: u128) -> SnapshotId {
     SnapshotId(Uuid::from_u128(700 + n))

@@ -6,6 +6,8 @@ use stor_replication::scrub::{Finding, ScrubEnd, ScrubReport};
 
 use super::replicas::{place_on_s3, with_third_node};
 use super::*;
+use crate::node::NodeConnection;
+use crate::scrub::{EndScrub, StartScrub};
 
 /// Returns a catalogue with v1 attached on k1 and a running scrub, and the action that moves its first
 /// replica.

@@ -2,8 +2,12 @@
 
 use super::fixture::attached;
 use super::*;
-use crate::engine_rollout::{ChangeState, RolloutPhase, changes, changing_on, rollout};
+use crate::engine_rollout::{
+    AbortEngineUpgrade, AdvanceEngineRollout, ChangeEnd, ChangeState, NewRollout, RolloutPhase,
+    RolloutSettings, RolloutStep, changes, changing_on, rollout,
+};
 use crate::feature_version::CLASS_TIMEOUTS;
+use crate::volume::changes;
 
 fn new(scope: &str) -> NewRollout {
     NewRollout {
@@ -45,15 +49,12 @@ async fn repeated_request_joins_the_rollout_and_another_is_rejected() {
 async fn abort_rolls_back_every_started_change_and_no_other() {
     let mut c = attached().await;
     c.run(Action::UpgradeEngines(new(""))).await.unwrap();
-    let position = load::changes::position(&mut c.conn).await.unwrap();
+    let position = changes::position(&mut c.conn).await.unwrap();
     let start = advance(&mut c, RolloutStep::Start(vec![0, 1])).await;
     let changing = changing_on(&mut c.conn, "k1").await.unwrap();
     assert_eq!(changing, [(id(1).to_string(), c.index)]);
     assert_eq!(c.desired("k1").await, c.index);
-    let (logged, _) = load::changes::since(&mut c.conn, position)
-        .await
-        .unwrap()
-        .unwrap();
+    let (logged, _) = changes::since(&mut c.conn, position).await.unwrap().unwrap();
     assert!(logged.contains(&id(1)));
     assert!(c.run(start).await.is_err());
     advance(&mut c, RolloutStep::Record(vec![(0, ChangeEnd::Done(2))])).await;

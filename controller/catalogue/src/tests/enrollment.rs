@@ -1,7 +1,10 @@
 //! Tests of join tokens, enrollment, key revocation and CA rotation.
 
 use super::*;
-use crate::ca::{self, CaRotation};
+use crate::ca::CaRotation;
+use crate::enrollment::{Join, NewToken};
+use crate::node::DeleteNode;
+use crate::recovery::NewTimeline;
 
 fn token(id: &str, role: &str, name: &str) -> Action {
     Action::AddToken(NewToken {
@@ -26,7 +29,7 @@ fn join(id: &str, role: &str, name: &str, key: &str) -> Action {
 }
 
 async fn key_of(c: &mut Catalogue, role: &str, name: &str) -> Option<String> {
-    load::identity_key(&mut c.conn, role, name).await.unwrap()
+    enrollment::identity_key(&mut c.conn, role, name).await.unwrap()
 }
 
 #[tokio::test]

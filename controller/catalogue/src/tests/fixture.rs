@@ -3,9 +3,16 @@
 use std::collections::BTreeMap;
 
 use sqlx::{Connection, SqliteConnection};
-use stor_catalogue::command::*;
-use stor_catalogue::row::{self, VolumePhase};
-use stor_catalogue::{MIGRATOR, Outcome, Reply, apply, check, load};
+use stor_catalogue::attachment::{Attach, Purpose};
+use stor_catalogue::command::{Action, Command};
+use stor_catalogue::node::{self, NodeKind, StoredNodeSpec};
+use stor_catalogue::pool::{PoolKind, StoredPoolSpec};
+use stor_catalogue::replica::{ChangeView, ReplicasObserved};
+use stor_catalogue::snapshot::{CreateSnapshots, NewSnapshot, RollBack};
+use stor_catalogue::volume::{
+    self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat, VolumePhase,
+};
+use stor_catalogue::{MIGRATOR, Outcome, Reply, apply, check};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
@@ -64,12 +71,12 @@ impl Catalogue {
         reply
     }
 
-    pub(crate) async fn volume(&mut self, name: &str) -> row::Volume {
-        load::volume_named(&mut self.conn, name).await.unwrap().unwrap()
+    pub(crate) async fn volume(&mut self, name: &str) -> Volume {
+        volume::volume_named(&mut self.conn, name).await.unwrap().unwrap()
     }
 
     pub(crate) async fn desired(&mut self, node: &str) -> u64 {
-        load::node(&mut self.conn, node).await.unwrap().unwrap().desired
+        node::node(&mut self.conn, node).await.unwrap().unwrap().desired
     }
 }
 

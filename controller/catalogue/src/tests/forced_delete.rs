@@ -1,6 +1,10 @@
 //! Tests of forced volume deletion and tombstones, and of pools that never became ready.
 
 use super::*;
+use crate::node::DeleteNode;
+use crate::pool::{DeletePool, PoolsObserved};
+use crate::replica::ReplicaPhase;
+use crate::volume::{DeleteVolume, ForcedDelete, NewVolume};
 
 fn forced(n: u128, epoch: u64) -> Action {
     Action::DeleteVolume(DeleteVolume {
@@ -15,7 +19,7 @@ fn forced(n: u128, epoch: u64) -> Action {
 }
 
 async fn list_tombstones(c: &mut Catalogue) -> Vec<(String, Option<u64>)> {
-    let tombstones = load::tombstones(&mut c.conn, None).await.unwrap();
+    let tombstones = replica::tombstones(&mut c.conn, None).await.unwrap();
     tombstones
         .into_iter()
         .map(|tombstone| {
@@ -31,7 +35,7 @@ async fn list_tombstones(c: &mut Catalogue) -> Vec<(String, Option<u64>)> {
 }
 
 async fn kinds(c: &mut Catalogue) -> Vec<String> {
-    let events = load::events(&mut c.conn, 0, 1000).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 1000).await.unwrap();
     events.into_iter().map(|event| event.kind).collect()
 }
 
@@ -40,7 +44,7 @@ async fn forced_deletion_frees_the_volume_name_immediately() {
     let mut c = with_volume().await;
     let before = (c.desired("s1").await, c.desired("s2").await);
     assert_eq!(c.run(forced(1, 0)).await, Ok(Outcome::Changed));
-    assert!(load::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
+    assert!(volume::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
     assert_eq!(
         list_tombstones(&mut c).await,
         [
@@ -63,7 +67,7 @@ async fn forced_deletion_frees_the_volume_name_immediately() {
     assert_eq!(c.run(Action::CreateVolume(same_name)).await, Ok(Outcome::Created));
 
     // A node treats a tombstone like any other replica to delete.
-    let pending = load::pending_replicas(&mut c.conn).await.unwrap();
+    let pending = replica::pending_replicas(&mut c.conn).await.unwrap();
     let removed: Vec<_> = pending.iter().filter(|m| m.volume == id(1)).collect();
     assert_eq!(removed.len(), 2);
     assert!(removed.iter().all(|m| m.phase == ReplicaPhase::Deleting));
@@ -105,7 +109,7 @@ async fn forced_deletion_completes_a_pending_deletion() {
         list_tombstones(&mut c).await,
         [("1 of v1 on s2/sp01".into(), Some(3 * GIB))]
     );
-    assert!(load::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
+    assert!(volume::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -160,7 +164,7 @@ async fn tombstones_are_abandoned_with_their_node_or_pool() {
     assert_eq!(c.run(node(true)).await, Ok(Outcome::Changed));
     assert!(list_tombstones(&mut c).await.is_empty());
     assert!(
-        load::pools(&mut c.conn).await.unwrap().is_empty(),
+        pool::pools(&mut c.conn).await.unwrap().is_empty(),
         "the node's pools were deleted with it"
     );
     let event_kinds = kinds(&mut c).await;
@@ -214,7 +218,7 @@ async fn pool_event_is_recorded_once_when_ready_or_rejected() {
         });
         assert_eq!(c.run(delete).await, Ok(Outcome::Changed));
     }
-    let events = load::events(&mut c.conn, 0, 1000).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 1000).await.unwrap();
     let pool_events: Vec<(&str, &str)> = events
         .iter()
         .filter(|event| event.kind.starts_with("pool"))

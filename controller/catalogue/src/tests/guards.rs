@@ -10,7 +10,12 @@ use stor_backup::lineage::Marker;
 
 use super::fixture::{back, create_snapshots, with_snapshot};
 use super::*;
-use crate::mirror::Mirror;
+use crate::attachment::{Attach, Purpose};
+use crate::backup::InPlace;
+use crate::mirror::{AdvanceMirrors, Mirror, MirrorStep, Switch, SwitchMirrors, SwitchedVolume};
+use crate::scrub::StartScrub;
+use crate::snapshot::RollBack;
+use crate::target::StoredTargetSpec;
 
 /// Each state, words of its refusal, and the statements that bring it about.
 #[rustfmt::skip]

@@ -1,9 +1,9 @@
 //! Tests of the limits and the ends of sessions.
 
 use super::fixture::Catalogue;
-use crate::api_token::{NewApiToken, Role};
-use crate::command::{Action, By, Command, DeleteApiToken};
-use crate::login::{self, Session};
+use crate::api_token::{DeleteApiToken, NewApiToken, Role};
+use crate::command::{Action, By, Command};
+use crate::login::Session;
 
 #[tokio::test]
 async fn sessions_are_bounded_and_end_with_their_token() {
@@ -38,7 +38,7 @@ async fn sessions_are_bounded_and_end_with_their_token() {
         let change = if n == 0 { "delete-volume v" } else { "log-in 1" };
         let entry = ["", "", "", "", change, ""].into_iter();
         entry
-            .fold(sqlx::query(crate::sql::ADD_AUDIT), sqlx::query::Query::bind)
+            .fold(sqlx::query(crate::audit::ADD_AUDIT), sqlx::query::Query::bind)
             .execute(&mut c.conn)
             .await
             .unwrap();

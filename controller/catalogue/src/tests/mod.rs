@@ -14,10 +14,16 @@ use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, Vie
 use stor_replication::volume_row::{Change, EjectReason, Rejection, SyncState};
 use uuid::Uuid;
 
-use super::command::*;
-use super::row::{ReplicaPhase, VolumePhase};
 use super::*;
+use crate::attachment::{Attach, Detach};
+use crate::class::{ClassTimeouts, StoredClassSpec};
 use crate::feature_version::NEWEST;
+use crate::node::NodeConnection;
+use crate::pool::PoolsObserved;
+use crate::replica::ReplicaPhase;
+use crate::signing_key::AddSigningKey;
+use crate::tenant::StoredTenantSpec;
+use crate::volume::{DeleteVolume, ForcedDelete, NewVolume, StoredVolumeSpec, VolumePhase};
 
 mod annotations;
 mod audit_log;
@@ -78,7 +84,7 @@ pub(crate) async fn prepare(statements: &[(&str, &'static str)]) {
 #[tokio::test]
 async fn only_the_newest_events_are_retained() {
     let mut c = cluster().await;
-    let first = load::last_event(&mut c.conn).await.unwrap();
+    let first = event::last_event(&mut c.conn).await.unwrap();
     sqlx::query("UPDATE events SET seq = seq + ?")
         .bind(10_000_i64)
         .execute(&mut c.conn)
@@ -90,7 +96,7 @@ async fn only_the_newest_events_are_retained() {
     }))
     .await
     .unwrap();
-    let kept = load::events(&mut c.conn, 0, 100_000).await.unwrap();
+    let kept = event::events(&mut c.conn, 0, 100_000).await.unwrap();
     assert_eq!(kept.last().unwrap().seq, first + 10_001);
     assert!(
         kept.iter().all(|e| e.seq > first + 1),
@@ -108,7 +114,7 @@ fn add_signer(controller: u64, key: u8) -> Action {
 
 /// Returns the controller id, first key byte and retired flag of each signing key, in catalogue order.
 async fn signers(c: &mut Catalogue) -> Vec<(u64, u8, bool)> {
-    let signers = load::signing_keys(&mut c.conn).await.unwrap();
+    let signers = signing_key::signing_keys(&mut c.conn).await.unwrap();
     signers
         .iter()
         .map(|one| (one.controller, one.key.0[0], one.retired))

@@ -3,8 +3,10 @@
 //! Tests of volumes that are attached on several nodes (multi-attach).
 
 use super::*;
+use crate::attachment::{Attach, Attachment, ChangeSecondary, Detach, Purpose, SecondaryChange};
 use crate::mutations::Mutation;
-use crate::row::Attachment;
+use crate::node::{DeleteNode, EvacuateNode, EvacuationMode, NodeKind};
+use crate::volume::{DeleteVolume, ForcedDelete, unfinished};
 
 fn shared(node: &str, epoch: u64) -> Attach {
     Attach {
@@ -360,7 +362,7 @@ async fn attached_node_and_volume_cannot_be_deleted() {
     };
     c.run(delete(Some(forced))).await.unwrap();
     assert!(
-        load::unfinished::unfinished(&mut c.conn)
+        unfinished::unfinished(&mut c.conn)
             .await
             .unwrap()
             .secondary_pending

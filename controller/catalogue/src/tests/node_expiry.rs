@@ -1,7 +1,9 @@
 //! Tests of the deletion of a tenant's offline nodes.
 
 use super::*;
-use crate::ca::{self, MAX_EXPIRED_KEYS};
+use crate::ca::MAX_EXPIRED_KEYS;
+use crate::enrollment::{Join, NewToken};
+use crate::node::{ExpireNode, NodeConnection, NodeReported, ReportedNodeInfo};
 
 async fn with_tenant() -> Catalogue {
     let mut c = with_volume().await;
@@ -59,7 +61,7 @@ async fn visit(c: &mut Catalogue, name: &str, rejoins: bool) -> Action {
     ] {
         c.run(action).await.unwrap();
     }
-    let node = load::node(&mut c.conn, &name).await.unwrap().unwrap();
+    let node = node::node(&mut c.conn, &name).await.unwrap().unwrap();
     let offline_since = node.offline_since.unwrap();
     Action::ExpireNode(ExpireNode { name, offline_since })
 }
@@ -76,7 +78,7 @@ async fn only_an_unused_offline_node_that_can_rejoin_expires() {
     let expire = visit(&mut c, "w1", true).await;
     assert!(c.run(outdated).await.is_err());
     assert_eq!(c.run(expire).await, Ok(Outcome::Changed));
-    assert_eq!(load::node(&mut c.conn, "w1").await.unwrap(), None);
+    assert_eq!(node::node(&mut c.conn, "w1").await.unwrap(), None);
     assert!(ca::is_revoked(&mut c.conn, "w1").await.unwrap());
 
     let old_release = visit(&mut c, "w2", false).await;

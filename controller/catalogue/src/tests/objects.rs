@@ -1,6 +1,12 @@
 //! Tests of creating, changing and deleting nodes, pools, classes and volumes, including the rejections.
 
 use super::*;
+use crate::attachment::Attach;
+use crate::class::{ClassTimeouts, StoredClassSpec};
+use crate::node::{ChangeNode, DeleteNode, NodeKind, NodeReported, ReportedNodeInfo};
+use crate::pool::{DeletePool, PoolRepaired, StoredPoolSpec};
+use crate::replica::ReplicaRepaired;
+use crate::volume::{DeleteVolume, NewVolume};
 
 #[tokio::test]
 async fn replica_metadata_repair_is_recorded_once_for_existing_replica() {
@@ -20,7 +26,7 @@ async fn replica_metadata_repair_is_recorded_once_for_existing_replica() {
     assert_eq!(c.run(repaired("s1", "then")).await, Ok(Outcome::Unchanged));
     assert_eq!(c.run(repaired("s2", "then")).await, Ok(Outcome::Unchanged));
     assert_eq!(c.run(repaired("s1", "later")).await, Ok(Outcome::Changed));
-    let events = load::events(&mut c.conn, 0, 100).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 100).await.unwrap();
     let repair_events: Vec<_> = events
         .iter()
         .filter(|event| event.kind == "replica-mended")
@@ -209,7 +215,7 @@ async fn change_with_wrong_expected_revision_is_rejected() {
     ));
     assert_eq!(c.run(set(Some(1))).await, Ok(Outcome::Changed));
     assert_eq!(c.run(set(None)).await, Ok(Outcome::Unchanged));
-    let node = load::node(&mut c.conn, "s1").await.unwrap().unwrap();
+    let node = node::node(&mut c.conn, "s1").await.unwrap().unwrap();
     assert_eq!(node.properties, BTreeMap::from([("rack".into(), "7".into())]));
     assert_eq!(node.revision, 7);
 }
@@ -294,7 +300,7 @@ async fn objects_in_use_cannot_be_deleted() {
         "a repeated report must change nothing"
     );
     assert_eq!(c.run(replica_removed("s2", 1, 1)).await, Ok(Outcome::Changed));
-    assert!(load::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
+    assert!(volume::volume_named(&mut c.conn, "v1").await.unwrap().is_none());
     assert_eq!(c.run(delete_pool()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(delete_node("s1")).await, Ok(Outcome::Changed));
 }
@@ -342,6 +348,6 @@ async fn desired_state_changes_only_on_affected_nodes() {
         (c.index, c.index),
         "k1 must stop its engine and s1 must start one"
     );
-    let since = load::desired_since(&mut c.conn, c.index - 1).await.unwrap();
+    let since = node::desired_since(&mut c.conn, c.index - 1).await.unwrap();
     assert_eq!(since.len(), 2);
 }

@@ -3,7 +3,10 @@
 use super::fixture::{GIB, attach, observed, row, volume, with_volume};
 use super::replicas::{add, place_on_s3, with_third_node};
 use super::*;
+use crate::class::{ChangeClass, ClassTimeouts, DeleteClass, StoredClassSpec};
 use crate::feature_version::{CLASS_TIMEOUTS, FAULT_RECOVERY};
+use crate::node::CordonNode;
+use crate::volume::{ChangeVolumeClass, ReplicaCount, ResizeVolume, SetMinInSync, SetReplicaCount};
 
 fn cordon(name: &str, cordoned: bool) -> Action {
     Action::CordonNode(CordonNode {

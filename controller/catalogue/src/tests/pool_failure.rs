@@ -3,7 +3,10 @@
 use super::fixture::{GIB, attached, change_of, id, of, pool_spec, view, with_snapshot, with_volume};
 use super::*;
 use crate::feature_version::PERSISTENT_MISMATCHES;
-use crate::load::pool_failure::{conditions, lost_replicas};
+use crate::node::NodeConnection;
+use crate::pool::{PoolFailure, PoolsObserved, ReplacePool, conditions, lost_replicas};
+use crate::replica::PlaceReplica;
+use crate::volume::Placement;
 
 fn failure(node: &str, failed: bool) -> Action {
     Action::PoolFailure(PoolFailure {
@@ -71,7 +74,7 @@ async fn lost_replica_can_be_rebuilt_in_its_replaced_pool() {
     let revision = c.index;
     let lost = lost_replicas(&mut c.conn).await.unwrap();
     assert_eq!((lost.len(), lost[0].replica), (1, ReplicaId(0)));
-    let pool = load::pools_on(&mut c.conn, "s1").await.unwrap().remove(0);
+    let pool = pool::pools_on(&mut c.conn, "s1").await.unwrap().remove(0);
     assert!(pool.replaced && !pool.ready);
     let kept = snapshot::snapshot(&mut c.conn, of(1, 1)).await.unwrap().unwrap();
     assert_eq!(kept.replicas.keys().collect::<Vec<_>>(), [&ReplicaId(1)]);

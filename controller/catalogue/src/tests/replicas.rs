@@ -1,6 +1,9 @@
 //! Tests of adding, moving and removing replicas, draining nodes, and growing volumes.
 
 use super::*;
+use crate::node::{EvacuateNode, EvacuationMode, NodeConnection, NodeKind};
+use crate::replica::{PlaceReplica, RemoveReplica};
+use crate::volume::{GrowVolume, Placement, ResizeVolume, SetMinInSync};
 
 /// Returns a catalogue with a third storage node, s3, and the revision of its pool.
 pub(super) async fn with_third_node() -> (Catalogue, u64) {
@@ -62,7 +65,7 @@ async fn replicas(c: &mut Catalogue) -> Vec<(u32, String, bool, bool)> {
 }
 
 async fn tombstones(c: &mut Catalogue) -> Vec<(u32, String)> {
-    let left = load::tombstones(&mut c.conn, None).await.unwrap();
+    let left = replica::tombstones(&mut c.conn, None).await.unwrap();
     left.into_iter().map(|one| (one.replica.0, one.node)).collect()
 }
 
@@ -248,7 +251,7 @@ async fn old_apply_rules_hold_until_feature_version_is_raised() {
     let raise = Action::RaiseFeatureVersion { to: NEWEST };
     assert_eq!(c.run(raise.clone()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(raise).await, Ok(Outcome::Unchanged));
-    let events = load::events(&mut c.conn, 0, 100).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 100).await.unwrap();
     assert!(
         events.iter().any(|event| event.kind == "upgrade-finished"),
         "{events:?}"
@@ -339,7 +342,7 @@ async fn node_evacuation_is_idempotent_and_can_be_cancelled() {
     for mode in [Some(EvacuationMode::Drain), Some(EvacuationMode::Lost), None] {
         assert_eq!(c.run(evacuate(mode)).await, Ok(Outcome::Changed));
         assert_eq!(c.run(evacuate(mode)).await, Ok(Outcome::Unchanged));
-        let node = load::node(&mut c.conn, "s1").await.unwrap().unwrap();
+        let node = node::node(&mut c.conn, "s1").await.unwrap().unwrap();
         assert_eq!(node.evacuation, mode);
     }
 }
@@ -356,10 +359,10 @@ async fn offline_since_is_stored_in_the_catalogue() {
     c.run(connection(true)).await.unwrap();
     c.run(connection(false)).await.unwrap();
     let at = c.log.last().unwrap().at.clone();
-    let node = load::node(&mut c.conn, "s1").await.unwrap().unwrap();
+    let node = node::node(&mut c.conn, "s1").await.unwrap().unwrap();
     assert_eq!(node.offline_since, Some(at));
     c.run(connection(true)).await.unwrap();
-    let node = load::node(&mut c.conn, "s1").await.unwrap().unwrap();
+    let node = node::node(&mut c.conn, "s1").await.unwrap().unwrap();
     assert_eq!(node.offline_since, None);
 }
 
@@ -388,7 +391,7 @@ async fn replicas_grow_before_the_volume_does() {
     assert!(c.desired("s1").await > before);
     let growing = c.volume("v1").await;
     assert_eq!((growing.row.size, growing.grow_to), (10 * GIB, Some(20 * GIB)));
-    let pool = load::pool(&mut c.conn, "sp01", "s1").await.unwrap().unwrap();
+    let pool = pool::pool(&mut c.conn, "sp01", "s1").await.unwrap().unwrap();
     assert_eq!(
         pool.provisioned,
         20 * GIB,

@@ -3,6 +3,7 @@
 use super::fixture::{GIB, id, with_volume};
 use super::*;
 use crate::feature_version::PERSISTENT_MISMATCHES;
+use crate::volume::{CancelResize, GrowVolume, ResizeVolume};
 
 fn resize(gib: u64) -> Action {
     Action::ResizeVolume(ResizeVolume {
@@ -38,7 +39,7 @@ async fn late_grow_command_does_not_complete_cancelled_resize() {
     assert_eq!(c.run(grown(40)).await, Ok(Outcome::Unchanged));
     let volume = c.volume("v1").await;
     assert_eq!((volume.row.size, volume.grow_to), (10 * GIB, None));
-    assert_eq!(load::pools(&mut c.conn).await.unwrap()[0].provisioned, 10 * GIB);
+    assert_eq!(pool::pools(&mut c.conn).await.unwrap()[0].provisioned, 10 * GIB);
 }
 
 #[tokio::test]
@@ -53,7 +54,10 @@ async fn smaller_resize_target_requires_cancelling_first() {
     c.run(grown(20)).await.unwrap();
     let volume = c.volume("v1").await;
     assert_eq!((volume.row.size, volume.grow_to), (20 * GIB, None));
-    assert_eq!(load::cancelled_sizes(&mut c.conn).await.unwrap()["v1"], 40 * GIB);
+    assert_eq!(
+        volume::cancelled_sizes(&mut c.conn).await.unwrap()["v1"],
+        40 * GIB
+    );
 }
 
 #[tokio::test]

@@ -2,7 +2,10 @@
 
 use super::fixture::{of, with_snapshot};
 use super::*;
-use crate::snapshot;
+use crate::node::NodeKind;
+use crate::replica::PlaceReplica;
+use crate::snapshot::{DeleteSnapshot, DropSnapshotReplica, Restore, RetryRestore};
+use crate::volume::{NewVolume, Placement, VolumePhase};
 
 #[tokio::test]
 async fn volume_is_restored_from_a_snapshot() {
@@ -196,7 +199,7 @@ async fn restore_can_be_retried_only_until_volume_is_available() {
     let placed = c.volume("v3").await;
     assert_eq!(placed.row.in_sync().collect::<Vec<_>>(), [ReplicaId(3)]);
     assert_eq!(placed.locations[&ReplicaId(2)].replaces, Some(ReplicaId(3)));
-    assert_eq!(load::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
+    assert_eq!(replica::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
 
     c.run(observed("s2", 3, 3)).await.unwrap();
     let usable = c.volume("v3").await.row.revision;

@@ -4,6 +4,10 @@ use super::fixture::back;
 use super::fixture::{create_snapshots, of, with_snapshot};
 use super::replicas::place_on_s3;
 use super::*;
+use crate::node::NodeKind;
+use crate::replica::RemoveReplica;
+use crate::snapshot::{FailSnapshots, RollBack, UndoRollBack};
+use crate::volume::VolumePhase;
 
 #[tokio::test]
 async fn rollback_creates_new_replicas_with_a_new_lineage() {
@@ -54,7 +58,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
         [ReplicaId(2), ReplicaId(3)]
     );
     assert_eq!(after.row.in_sync().collect::<Vec<_>>(), [ReplicaId(2)]);
-    assert_eq!(load::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
+    assert_eq!(replica::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
     c.run(observed("s1", 1, 2)).await.unwrap();
     assert_eq!(c.volume("v1").await.phase, VolumePhase::Available);
     row(c

@@ -9,8 +9,9 @@ use sqlx::{Connection, SqliteConnection};
 
 use super::fixture::{assert_totals_are_exact, insert_volumes};
 use super::*;
-use crate::load::{VolumeFilter, changes, outline};
+use crate::command::By;
 use crate::snapshot::SnapshotFilter;
+use crate::volume::{VolumeFilter, changes, outline, unfinished};
 
 /// Counts the instructions that SQLite executes from now on.
 async fn count_steps(conn: &mut SqliteConnection) -> Arc<AtomicU64> {
@@ -72,10 +73,10 @@ async fn costs(volumes: u32) -> Vec<(String, u64)> {
         VolumeFilter::ScrubRunning,
         VolumeFilter::Unverified,
     ] {
-        load::volumes_matching(conn, filter).await.unwrap();
+        volume::volumes_matching(conn, filter).await.unwrap();
         record(format!("{filter:?}"));
     }
-    load::unfinished::unfinished(conn).await.unwrap();
+    unfinished::unfinished(conn).await.unwrap();
     record("unfinished".to_owned());
     let ids = [id(1).to_string()];
     for filter in [
@@ -95,12 +96,12 @@ async fn costs(volumes: u32) -> Vec<(String, u64)> {
         snapshot::snapshots(conn, filter).await.unwrap();
         record(format!("snapshots {filter:?}"));
     }
-    load::pools(conn).await.unwrap();
+    pool::pools(conn).await.unwrap();
     tenant::all(conn).await.unwrap();
     record("placement".into());
-    load::pending_replicas(conn).await.unwrap();
-    load::pool_failure::lost_replicas(conn).await.unwrap();
-    load::must_retain(conn).await.unwrap();
+    replica::pending_replicas(conn).await.unwrap();
+    pool::lost_replicas(conn).await.unwrap();
+    recovery::must_retain(conn).await.unwrap();
     crate::engine_rollout::rollout(conn).await.unwrap();
     crate::engine_rollout::changing_on(conn, "k1").await.unwrap();
     record("pass".into());
@@ -130,7 +131,7 @@ async fn migration_computes_the_totals_of_existing_rows() {
         }
         conn.execute(migration.sql.clone()).await.unwrap();
     }
-    assert_eq!(load::counts(&mut conn).await.unwrap(), (3, 6));
+    assert_eq!(volume::counts(&mut conn).await.unwrap(), (3, 6));
     assert_totals_are_exact(&mut conn).await;
 }
 

@@ -6,8 +6,12 @@ use stor_replication::ids::SnapshotId;
 use super::fixture::{attached, create_snapshots, of, ready, snap, view};
 use super::*;
 use crate::feature_version::SCHEDULES;
-use crate::schedule;
-use crate::snapshot::{self, SnapshotFilter};
+use crate::schedule::{
+    CreateSchedule, DeleteSchedule, PruneSnapshots, Retention, RunBatch, ScheduleRun, StartScheduleRun,
+    StoredScheduleSpec, Target,
+};
+use crate::snapshot::{DeleteSnapshot, FailSnapshots, SnapshotFilter};
+use crate::tenant::StoredTenantSpec;
 
 const NIGHTLY: Uuid = Uuid::from_u128(70);
 

@@ -7,7 +7,14 @@ use stor_replication::ids::{Milestone, SnapshotId};
 
 use super::replicas::place_on_s3;
 use super::*;
-use crate::snapshot::{self, Snapshot, SnapshotPhase, SnapshotReplicaPhase};
+use crate::node::NodeKind;
+use crate::pool::DeletePool;
+use crate::recovery::NewTimeline;
+use crate::replica::RemoveReplica;
+use crate::snapshot::{
+    CreateSnapshots, DropSnapshotReplica, NewSnapshot, RebuildSnapshotReplica, Snapshot, SnapshotPhase,
+    SnapshotReplicaPhase, SnapshotReplicasObserved,
+};
 
 fn snap() -> SnapshotId {
     SnapshotId(Uuid::from_u128(501))
@@ -355,7 +362,7 @@ async fn abandoning_the_last_snapshot_replica_needs_force_and_is_reported() {
         lost.reason.contains("node s2") && lost.replicas.is_empty(),
         "{lost:?}"
     );
-    let events = load::events(&mut c.conn, 0, 1000).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 1000).await.unwrap();
     assert!(events.iter().any(|event| event.kind == "snapshot-lost"));
     assert!(matches!(c.run(rebuild(2)).await, Err(Rejected::State { .. })));
 }

@@ -6,8 +6,16 @@ use stor_replication::volume_row::SnapshotFailReason;
 
 use super::fixture::{attached, change_of, create_snapshots, of, ready, view, with_snapshot};
 use super::*;
-use crate::audit;
-use crate::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
+use crate::attachment::Detach;
+use crate::pool::DeletePool;
+use crate::recovery::NewTimeline;
+use crate::snapshot::{
+    DeleteSnapshot, Restore, SnapshotPhase, SnapshotReplicaPhase, SnapshotReplicasObserved,
+};
+use crate::tenant::StoredTenantSpec;
+use crate::volume::{
+    DeferVolumeDeletion, DeleteVolume, ForcedDelete, GrowVolume, ResizeVolume, VolumePhase, unfinished,
+};
 
 async fn load_snapshot(c: &mut Catalogue, id: SnapshotId) -> snapshot::Snapshot {
     snapshot::snapshot(&mut c.conn, id).await.unwrap().unwrap()
@@ -208,7 +216,7 @@ async fn deferred_deletion_keeps_volume_until_snapshots_are_deleted() {
     let volume = c.volume("v1").await;
     assert_eq!(volume.phase, VolumePhase::Available, "the replicas must be kept");
     assert!(
-        load::unfinished::unfinished(&mut c.conn)
+        unfinished::unfinished(&mut c.conn)
             .await
             .unwrap()
             .ready_for_deletion
@@ -220,7 +228,7 @@ async fn deferred_deletion_keeps_volume_until_snapshots_are_deleted() {
         expect: None,
     });
     c.run(remove).await.unwrap();
-    let to_delete = load::unfinished::unfinished(&mut c.conn)
+    let to_delete = unfinished::unfinished(&mut c.conn)
         .await
         .unwrap()
         .ready_for_deletion;

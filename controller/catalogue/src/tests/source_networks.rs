@@ -1,8 +1,8 @@
 //! Tests of the networks of API tokens: parsing, uniqueness and the longest match.
 
 use super::*;
-use crate::api_token::{NewApiToken, Role};
-use crate::source_network::{self, Network, NetworkError};
+use crate::api_token::{DeleteApiToken, NewApiToken, Role};
+use crate::source_network::{Network, NetworkError};
 
 fn add(name: &str, networks: &[&str], expires: Option<&str>) -> Action {
     Action::AddApiToken(NewApiToken {

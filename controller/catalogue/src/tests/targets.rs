@@ -4,6 +4,12 @@ use stor_api::objects::{Secret, TargetProtocol};
 
 use super::fixture::{back, with_snapshot};
 use super::*;
+use crate::attachment::{Attach, Detach, Purpose};
+use crate::node::DeleteNode;
+use crate::recovery::{AdoptedOwner, AdoptedReplica, Adoption};
+use crate::replica::AcceptRollback;
+use crate::target::{AdvanceTarget, ChangeTarget, DeleteTarget, MoveTarget, StoredTargetSpec, TargetStep};
+use crate::volume::{DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, VolumeFormat};
 
 fn spec(n: u8, secret: &str) -> StoredTargetSpec {
     StoredTargetSpec {

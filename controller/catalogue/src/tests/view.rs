@@ -75,7 +75,7 @@ async fn exclusive_attachment_allows_one_node_at_a_time() {
             ..
         })
     ));
-    let events = load::events(&mut c.conn, 0, 100).await.unwrap();
+    let events = event::events(&mut c.conn, 0, 100).await.unwrap();
     assert!(
         events
             .iter()
@@ -359,7 +359,11 @@ async fn attached_volumes_per_node_are_limited() {
 
 #[tokio::test]
 async fn detach_stores_milestone_once_all_controllers_support_it() {
+    use crate::attachment::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
     use crate::feature_version::FAULT_RECOVERY;
+    use crate::node::DeleteNode;
+    use crate::replica::ReplicaPhase;
+    use crate::volume::{DeleteVolume, VolumePhase};
     let mut c = with_volume().await;
     c.run(Action::InitCluster {
         id: Uuid::from_u128(5),

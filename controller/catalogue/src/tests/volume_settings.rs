@@ -3,6 +3,10 @@
 use stor_replication::ids::{Milestone, SnapshotId};
 
 use super::*;
+use crate::attachment::Attach;
+use crate::recovery::NewTimeline;
+use crate::snapshot::{CreateSnapshots, NewSnapshot, Restore};
+use crate::volume::{MarkInitialized, RateLimits, SetRateLimits, SetVolumeProperties};
 
 fn formats(n: u128, node: &str, epoch: u64) -> Attach {
     Attach {

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use stor_catalogue::command::By;
-use stor_catalogue::{Action, Kind, Loading, Object, Rejected, Reply, load};
+use stor_catalogue::{Action, Kind, Loading, Object, Rejected, Reply, cluster};
 
 use super::{Cluster, ClusterError, ReadView};
 
@@ -17,10 +17,10 @@ impl ReadView {
             // The catalogue's own rejection comes first, because it names the object.
             let reply = stor_catalogue::check(&mut self.transaction, action, self.tenant.as_deref()).await?;
             let required = action.required_version();
-            if reply.is_err() || required == 0 || load::feature_version(self.rows()).await? >= required {
+            if reply.is_err() || required == 0 || cluster::feature_version(self.rows()).await? >= required {
                 return Ok(reply);
             }
-            let id = load::cluster_id(self.rows()).await?.unwrap_or_default();
+            let id = cluster::cluster_id(self.rows()).await?.unwrap_or_default();
             Ok(Err(Rejected::until_upgraded(Object::new(
                 Kind::Cluster,
                 id.to_string(),
@@ -41,7 +41,7 @@ impl Cluster {
             return Ok(None);
         }
         let mut view = self.session_read_view().await?;
-        let version = load::feature_version(view.rows()).await?;
+        let version = cluster::feature_version(view.rows()).await?;
         self.known_feature_version.fetch_max(version, Ordering::Relaxed);
         if version >= required {
             return Ok(None);

@@ -40,7 +40,7 @@ use stor_api::objects::WebhookDelivery;
 use stor_attach_token::Signer;
 use stor_catalogue::audit::Summary;
 use stor_catalogue::command::By;
-use stor_catalogue::{Action, Catalogue, Command, Reply, load};
+use stor_catalogue::{Action, Catalogue, Command, Reply, node};
 use stor_decisions::observed::{Observations, Observed};
 use stor_decisions::policy::Policy;
 use stor_pki::{Connector, Identity};
@@ -282,7 +282,7 @@ impl Cluster {
                     let mut view = self.local_read_view().await?;
                     view.observations = view.observations.with_leader_uptime(self.time_as_leader());
                     if !self.grace_period_over() {
-                        let online = load::nodes_online(view.rows()).await?;
+                        let online = node::nodes_online(view.rows()).await?;
                         view.observations = view.observations.presume_online(online);
                     }
                     Ok(view)

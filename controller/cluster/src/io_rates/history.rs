@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use stor_api::objects::{IoReport, IoSample, NamedIo};
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row;
+use stor_catalogue::attachment::Purpose;
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
 use stor_replication::ids::VolumeId;
 
@@ -29,7 +29,7 @@ pub(crate) struct IoHistory {
 }
 
 /// Returns the nodes on which users have attached a volume.
-fn attached_nodes(row: &row::Volume) -> impl Iterator<Item = &String> {
+fn attached_nodes(row: &Volume) -> impl Iterator<Item = &String> {
     let is_for_user = (row.attachment.as_ref()).is_some_and(|attachment| attachment.purpose == Purpose::User);
     let primary = row.row.owner.as_ref().filter(|_| is_for_user);
     primary.into_iter().chain(row.secondaries.keys())
@@ -37,7 +37,7 @@ fn attached_nodes(row: &row::Volume) -> impl Iterator<Item = &String> {
 
 /// Whether the counters of the volume's primary include the requests of its secondaries. This is the case if
 /// it reports no histograms.
-fn primary_counts_all(row: &row::Volume, observed: &Observations) -> bool {
+fn primary_counts_all(row: &Volume, observed: &Observations) -> bool {
     let owner = row.row.owner.as_deref();
     let engine = owner.and_then(|node| observed.engine(node, row.row.volume, row.row.view.epoch.0));
     let counters = engine.and_then(|engine| engine.counters.as_ref());
@@ -51,7 +51,7 @@ impl IoHistory {
         &mut self,
         time: String,
         mut active: ActiveEngines,
-        rows: &[row::Volume],
+        rows: &[Volume],
         observed: &Observations,
     ) {
         self.times.truncate(MAX_SAMPLES - 1);
@@ -94,7 +94,7 @@ impl IoHistory {
     /// volumes, including deleted ones. Lists at most `limit` volumes, and as many of the visible nodes.
     pub(crate) fn report(
         &self,
-        rows: &[row::Volume],
+        rows: &[Volume],
         whole_cluster: bool,
         is_visible_node: impl Fn(&str) -> bool,
         limit: usize,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_api::objects::{IoReport, NamedIo};
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row;
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::{NodeReport, Observations};
 use stor_proto::satellite::{EngineCounters, EngineStatus, LatencyHistogram, Status};
 use stor_replication::ids::{Epoch, VolumeId};
@@ -16,8 +16,8 @@ use super::history::MAX_SAMPLES;
 use super::{IoHistory, Meter, SAMPLE_INTERVAL};
 
 /// Volume `v{number}`, attached on `nodes`. The first node is the primary.
-fn volume(number: u128, nodes: &[&str]) -> row::Volume {
-    let attachment = row::Attachment {
+fn volume(number: u128, nodes: &[&str]) -> Volume {
+    let attachment = Attachment {
         transport: "socket".into(),
         read_only: false,
         purpose: Purpose::User,
@@ -69,7 +69,7 @@ fn engine(volume: u128, writes: u64) -> EngineStatus {
 }
 
 struct Leader {
-    rows: Vec<row::Volume>,
+    rows: Vec<Volume>,
     meter: Meter,
     history: IoHistory,
     now: Instant,
@@ -77,7 +77,7 @@ struct Leader {
 }
 
 impl Leader {
-    fn new(rows: Vec<row::Volume>) -> Self {
+    fn new(rows: Vec<Volume>) -> Self {
         Self {
             rows,
             meter: Meter::default(),

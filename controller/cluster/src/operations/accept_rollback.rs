@@ -1,9 +1,10 @@
 //! Choice of the replica to continue from when none with every write is left: one that was rolled back, or a stale one.
 
-use stor_catalogue::command::{AcceptRollback, EvacuationMode};
 use stor_catalogue::feature_version::DATA_GUARDS;
-use stor_catalogue::row::Volume;
-use stor_catalogue::{Action, load};
+use stor_catalogue::node::{self, EvacuationMode};
+use stor_catalogue::replica::{self, AcceptRollback};
+use stor_catalogue::volume::Volume;
+use stor_catalogue::{Action, cluster};
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
 use stor_replication::ids::ReplicaId;
@@ -64,7 +65,7 @@ pub async fn older_data(ctx: &Context, volume: &Volume) -> Result<Option<OlderDa
             require_final_loss(&mut view, volume).await?;
             (
                 replica,
-                staleness(load::ejected_at(view.rows(), row.volume, replica).await?),
+                staleness(replica::ejected_at(view.rows(), row.volume, replica).await?),
             )
         }
         (None, _) => return Ok(None),
@@ -92,7 +93,7 @@ async fn require_final_loss(view: &mut ReadView, volume: &Volume) -> Result<()> 
             title, detail, remedy,
         )))
     };
-    if load::feature_version(view.rows()).await? < DATA_GUARDS {
+    if cluster::feature_version(view.rows()).await? < DATA_GUARDS {
         return refuse(
             "A controller is too old.".into(),
             "upgrade every controller".into(),
@@ -100,7 +101,7 @@ async fn require_final_loss(view: &mut ReadView, volume: &Volume) -> Result<()> 
     }
     for id in volume.row.in_sync() {
         let name = node_of(volume, id);
-        let node = load::node(view.rows(), name).await?;
+        let node = node::node(view.rows(), name).await?;
         if !view.observations.online(name)
             && node.is_some_and(|node| node.evacuation != Some(EvacuationMode::Lost))
         {

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec};
-use stor_catalogue::command::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
+use stor_catalogue::attachment::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
 use stor_catalogue::feature_version::DATA_GUARDS;
-use stor_catalogue::row::{Node, Volume, VolumePhase};
-use stor_catalogue::{Action, Kind, Outcome, Rejected, load};
+use stor_catalogue::node::{self, Node};
+use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::{Action, Kind, Outcome, Rejected, class, cluster};
 use stor_decisions::{drbd_device, recovery, status};
 use stor_proto::Features;
 use stor_replication::volume_row::Rejection;
@@ -153,7 +154,7 @@ pub async fn draft_attach(
         let volume = row.name.clone();
         return Err(OperationError::StaleCatalogue { volume, reason });
     }
-    let node = load::node(view.rows(), &spec.node)
+    let node = node::node(view.rows(), &spec.node)
         .await?
         .filter(|node| view.may_see(node.tenant.as_ref()))
         .ok_or_else(|| OperationError::not_found(Kind::Node, &spec.node))?;
@@ -269,7 +270,7 @@ async fn withdraws_detach(view: &mut ReadView, row: &Volume, node: &str) -> Resu
         .user_attachment(node)
         .is_some_and(|existing| existing.detaching)
         && (view.observations.is_detach_blocked(node, row.row.volume) || !view.observations.online(node))
-        && load::feature_version(view.rows()).await? >= DATA_GUARDS)
+        && cluster::feature_version(view.rows()).await? >= DATA_GUARDS)
 }
 
 /// Returns the transport of the request, else that of the current attachment, the class or the node.
@@ -284,7 +285,7 @@ async fn transport_for(
             return Ok(existing.transport.clone());
         }
         if let Some(class) = &row.spec.class {
-            requested = load::class(view.rows(), class)
+            requested = class::class(view.rows(), class)
                 .await?
                 .and_then(|class| class.spec.transport);
         }

@@ -5,10 +5,11 @@ use stor_api::name;
 use stor_api::objects::{BackupJobKind, BackupSpec, CATALOGUE_VOLUME, Plan, RestoreSpec};
 use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
-use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{BackupRestore, NewJob, NewSnapshot, NewVolume};
+use stor_catalogue::backup::{self, BackupRestore, Job, NewJob};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Outcome, Rejected, load, snapshot, tenant};
+use stor_catalogue::snapshot::{self, NewSnapshot};
+use stor_catalogue::volume::{self, NewVolume};
+use stor_catalogue::{Action, Outcome, Rejected, class, tenant};
 use stor_decisions::drbd_device;
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::MAX_REPLICAS;
@@ -178,7 +179,7 @@ pub fn create<'a>(
         let existing = snapshot::snapshot_named(view.rows(), volume, name)
             .await?
             .filter(snapshot::Snapshot::is_live);
-        let owner = load::volume_named(view.rows(), volume)
+        let owner = volume::volume_named(view.rows(), volume)
             .await?
             .and_then(|volume| volume.spec.tenant);
         drop(view);
@@ -325,7 +326,7 @@ pub fn restore<'a>(
             Done::Applied(outcome) => {
                 let mut view = ctx.read_view().await?;
                 let missing = || OperationError::not_found(Kind::Volume, &spec.name);
-                let volume = load::volume_named(view.rows(), &spec.name)
+                let volume = volume::volume_named(view.rows(), &spec.name)
                     .await?
                     .ok_or_else(missing)?;
                 let job = backup::restore_of(view.rows(), volume.row.volume)
@@ -367,7 +368,7 @@ pub(super) async fn place_for(
     }
     super::ceiling::check_class(&mut view, source.class.as_deref(), spec.class.as_deref()).await?;
     if let (None, Some(class)) = (&spec.class, &source.class) {
-        stored.class = load::class(view.rows(), class).await?.map(|_| class.clone());
+        stored.class = class::class(view.rows(), class).await?.map(|_| class.clone());
     }
     drop(view);
     if stored.class.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {

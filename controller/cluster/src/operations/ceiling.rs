@@ -1,6 +1,6 @@
 //! The rule that keeps a tenant's data under the I/O ceiling of its class.
 
-use stor_catalogue::load;
+use stor_catalogue::class;
 
 use super::{Explanation, OperationError, Result};
 use crate::cluster::ReadView;
@@ -10,8 +10,8 @@ pub async fn check_class(view: &mut ReadView, source: Option<&str>, wanted: Opti
     let (Some(_), Some(source), Some(wanted)) = (view.tenant(), source, wanted) else {
         return Ok(());
     };
-    let old = load::class(view.rows(), source).await?;
-    let new = load::class(view.rows(), wanted).await?;
+    let old = class::class(view.rows(), source).await?;
+    let new = class::class(view.rows(), wanted).await?;
     match old.zip(new) {
         Some((old, new)) if new.ceiling.lowest(old.ceiling) != new.ceiling => {
             Err(OperationError::Malformed(Explanation::boxed(
@@ -34,6 +34,6 @@ pub(super) async fn class_of_copy(
     let (Some(name), None) = (&source, &wanted) else {
         return Ok(wanted);
     };
-    let class = load::class(view.rows(), name).await?;
+    let class = class::class(view.rows(), name).await?;
     Ok(source.filter(|_| class.is_some_and(|class| class.ceiling.is_limited())))
 }

@@ -1,10 +1,9 @@
 //! The choice of checksums for a new volume, and their change for an existing one.
 
-use stor_catalogue::checksums::format_sectors;
-use stor_catalogue::command::SetChecksums;
+use stor_catalogue::checksums::{SetChecksums, format_sectors};
 use stor_catalogue::feature_version::CHECKSUMS;
-use stor_catalogue::row::Volume;
-use stor_catalogue::{Action, load};
+use stor_catalogue::volume::Volume;
+use stor_catalogue::{Action, cluster, node};
 use stor_decisions::checksums::damage;
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::{self, Doubt, Objection, Verdict};
@@ -29,11 +28,11 @@ pub(super) async fn choose(view: &mut ReadView, name: &str, requested: Option<bo
 }
 
 async fn missing_support(view: &mut ReadView) -> Result<Option<String>> {
-    if load::feature_version(view.rows()).await? < CHECKSUMS {
+    if cluster::feature_version(view.rows()).await? < CHECKSUMS {
         return Ok(Some("A controller is too old.".to_owned()));
     }
     // A tenant upgrades its own nodes, and must not decide for the whole cluster.
-    let mut nodes = load::nodes(view.rows()).await?.into_iter();
+    let mut nodes = node::nodes(view.rows()).await?.into_iter();
     let old = nodes.find(|node| node.tenant.is_none() && view.observations.lacks_checksums(&node.name));
     Ok(old.map(|node| match view.tenant() {
         Some(_) => "A satellite is too old.".to_owned(),

@@ -1,9 +1,9 @@
 //! Class change of a volume. It changes the rules first and then the replicas, with one command each. A
 //! repeated request continues with the remaining steps.
 
-use stor_catalogue::command::{ChangeVolumeClass, SetMinInSync};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, Outcome, load, row};
+use stor_catalogue::volume::{ChangeVolumeClass, SetMinInSync, Volume};
+use stor_catalogue::{Action, Outcome, class};
 use stor_decisions::placement;
 
 use super::lookup::require_volume;
@@ -27,11 +27,11 @@ pub(super) async fn change_class(
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         super::ceiling::check_class(&mut view, volume.spec.class.as_deref(), Some(class)).await?;
-        let found = load::class(view.rows(), class).await?;
+        let found = class::class(view.rows(), class).await?;
         let rules = found
             .ok_or_else(|| OperationError::not_found(Kind::Class, class))?
             .spec;
-        let target = row::Volume {
+        let target = Volume {
             spec: volume.spec.with_class(class),
             pinned_class: None,
             ..volume.clone()
@@ -46,7 +46,7 @@ pub(super) async fn change_class(
             no_placement(&view, title, remedy, rejection.decisions)
         })?;
         let old_class = match &volume.spec.class {
-            Some(old) => load::class(view.rows(), old).await?.map(|old| old.spec),
+            Some(old) => class::class(view.rows(), old).await?.map(|old| old.spec),
             None => None,
         };
         let desired =

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use stor_catalogue::command::ClassTimeouts;
+use stor_catalogue::class::ClassTimeouts;
 use stor_replication::engine::Timeouts;
 
 use super::{OperationError, Result};

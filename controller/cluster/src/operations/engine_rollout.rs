@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Plan};
-use stor_catalogue::command::{AbortEngineUpgrade, LeftOut, NewRollout, RolloutSettings};
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::engine_rollout::{self, AbortEngineUpgrade, LeftOut, NewRollout, RolloutSettings};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, Outcome, engine_rollout, row};
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
+use stor_catalogue::{Action, Outcome, node};
 use stor_decisions::observed::Observations;
 use stor_decisions::status::engine::{self, MAX_NAMED_ENGINES, Reported, attached_nodes};
 use stor_replication::ids::VolumeId;
@@ -199,7 +199,7 @@ impl<'a> Selection<'a> {
             )));
         }
         if let Some(node) = self.node
-            && load::node(view.rows(), node).await?.is_none()
+            && node::node(view.rows(), node).await?.is_none()
         {
             return Err(OperationError::not_found(Kind::Node, node));
         }
@@ -212,7 +212,7 @@ impl<'a> Selection<'a> {
                 after: &after,
                 limit: PAGE_SIZE,
             };
-            let rows = load::volumes_matching(view.rows(), page).await?;
+            let rows = volume::volumes_matching(view.rows(), page).await?;
             for row in &rows {
                 self.add(row, &view.observations);
             }
@@ -221,7 +221,7 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    fn add(&mut self, row: &row::Volume, observed: &Observations) {
+    fn add(&mut self, row: &Volume, observed: &Observations) {
         let is_named = !self.volumes.is_empty();
         for node in attached_nodes(row) {
             if self.node.is_some_and(|wanted| wanted != node) {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use stor_api::objects::{ClusterHistory, IoReport, Pool};
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::node;
+use stor_catalogue::volume::{self, VolumeFilter};
 
 use super::Result;
 use super::lookup::require_volume;
@@ -14,21 +15,21 @@ pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result
     let mut view = ctx.read_view().await?;
     let rows = match (volume, ctx.tenant()) {
         (Some(name), _) => vec![require_volume(&mut view, name).await?],
-        (None, Some(tenant)) => load::volumes_matching(view.rows(), VolumeFilter::Tenant(tenant)).await?,
+        (None, Some(tenant)) => volume::volumes_matching(view.rows(), VolumeFilter::Tenant(tenant)).await?,
         (None, None) => {
             // Idle volumes and nodes are listed by name, so only the first ones can be in the report.
             let mut rows =
-                load::volumes_matching(view.rows(), VolumeFilter::FirstInUse(limit as u64)).await?;
+                volume::volumes_matching(view.rows(), VolumeFilter::FirstInUse(limit as u64)).await?;
             let mut active = ctx.cluster().io_history().active_volumes();
             for row in &rows {
                 active.remove(&row.row.volume);
             }
             let active: Vec<String> = active.iter().map(ToString::to_string).collect();
-            rows.extend(load::volumes(view.rows(), &active).await?);
+            rows.extend(volume::volumes(view.rows(), &active).await?);
             rows
         }
     };
-    let nodes = load::nodes(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
     let visible = nodes.iter().filter(|node| view.may_see(node.tenant.as_ref()));
     let visible: BTreeSet<&str> = visible.map(|node| node.name.as_str()).collect();
     let whole_cluster = volume.is_none() && ctx.tenant().is_none();

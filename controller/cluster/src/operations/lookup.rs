@@ -1,15 +1,16 @@
 //! Lookups by name. An object of another tenant is reported as missing.
 
-use stor_catalogue::command::{StoredClassSpec, StoredVolumeSpec};
+use stor_catalogue::class::{self, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{load, row, snapshot};
+use stor_catalogue::snapshot;
+use stor_catalogue::volume::{self, StoredVolumeSpec, Volume};
 
 use super::{OperationError, Result};
 use crate::cluster::ReadView;
 
 /// Loads the volume with this name, or fails with a not-found error.
-pub async fn require_volume(view: &mut ReadView, name: &str) -> Result<row::Volume> {
-    let found = load::volume_named(view.rows(), name).await?;
+pub async fn require_volume(view: &mut ReadView, name: &str) -> Result<Volume> {
+    let found = volume::volume_named(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(row.spec.tenant.as_ref()));
     found.ok_or_else(|| OperationError::not_found(Kind::Volume, name))
 }
@@ -26,7 +27,7 @@ pub async fn class_of(view: &mut ReadView, spec: &StoredVolumeSpec) -> Result<Op
     let Some(class) = &spec.class else {
         return Ok(None);
     };
-    let found = load::class(view.rows(), class).await?;
+    let found = class::class(view.rows(), class).await?;
     let found = found.ok_or_else(|| OperationError::not_found(Kind::Class, class))?;
     Ok(Some(found.spec))
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use stor_api::objects::{CheckResult, NodeCheck, NodeFinding};
 use stor_attach_token::MAX_CLOCK_SKEW;
-use stor_catalogue::command::{NodeKind, PoolKind};
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::node::{self, Node, NodeKind};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::row;
+use stor_catalogue::pool::{self, PoolKind};
+use stor_catalogue::volume::{self, VolumeFilter};
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::{CheckRequest, CheckResponse, CheckTarget};
 use stor_proto::{Features, MAX_CHECK_TARGETS};
@@ -41,7 +41,7 @@ pub async fn check(ctx: &Context, name: &str) -> Result<NodeCheck> {
         let mut view = ctx.read_view().await?;
         let node = require_node(&mut view, name).await?;
         let storage = storage_nodes(&mut view, &node).await?;
-        let pools = load::pools_on(view.rows(), name).await?;
+        let pools = pool::pools_on(view.rows(), name).await?;
         let has_thin_pools = pools.iter().any(|pool| pool.kind == PoolKind::LvmThin);
         let observed = view.end();
         if started.elapsed() > RECONNECT_TIMEOUT
@@ -86,16 +86,16 @@ pub async fn check(ctx: &Context, name: &str) -> Result<NodeCheck> {
 }
 
 /// Loads the node with this name, or fails with a not-found error.
-pub async fn require_node(view: &mut ReadView, name: &str) -> Result<row::Node> {
-    let found = load::node(view.rows(), name).await?;
+pub async fn require_node(view: &mut ReadView, name: &str) -> Result<Node> {
+    let found = node::node(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(row.tenant.as_ref()));
     found.ok_or_else(|| OperationError::not_found(Kind::Node, name))
 }
 
 /// The storage nodes whose addresses `node` may learn, by name. A tenant controls its nodes, so they get only
 /// the storage nodes that attaching the tenant's volumes would reveal.
-async fn storage_nodes(view: &mut ReadView, node: &row::Node) -> Result<Vec<row::Node>> {
-    let mut nodes = load::nodes(view.rows()).await?;
+async fn storage_nodes(view: &mut ReadView, node: &Node) -> Result<Vec<Node>> {
+    let mut nodes = node::nodes(view.rows()).await?;
     nodes.retain(|node| node.kind == NodeKind::Storage);
     if let Some(tenant) = &node.tenant {
         let filter = VolumeFilter::TenantPage {
@@ -103,7 +103,7 @@ async fn storage_nodes(view: &mut ReadView, node: &row::Node) -> Result<Vec<row:
             after: "",
             limit: MAX_TENANT_VOLUMES,
         };
-        let volumes = load::volumes_matching(view.rows(), filter).await?;
+        let volumes = volume::volumes_matching(view.rows(), filter).await?;
         let replicas = volumes.iter().flat_map(|volume| volume.row.replicas.values());
         let used: BTreeSet<&str> = replicas.map(|replica| replica.node.as_str()).collect();
         nodes.retain(|node| used.contains(node.name.as_str()));
@@ -112,7 +112,7 @@ async fn storage_nodes(view: &mut ReadView, node: &row::Node) -> Result<Vec<row:
 }
 
 /// The reason why a node can neither be checked nor be the target of a test.
-fn obstacle(node: &row::Node, observed: &Observations) -> Option<NodeFinding> {
+fn obstacle(node: &Node, observed: &Observations) -> Option<NodeFinding> {
     let Some(report) = observed.node(&node.name) else {
         return Some(offline(node));
     };
@@ -123,7 +123,7 @@ fn obstacle(node: &row::Node, observed: &Observations) -> Option<NodeFinding> {
     })
 }
 
-fn offline(node: &row::Node) -> NodeFinding {
+fn offline(node: &Node) -> NodeFinding {
     let name = &node.name;
     let state = if node.version.is_some() {
         "is not connected"
@@ -141,8 +141,8 @@ fn offline(node: &row::Node) -> NodeFinding {
 
 /// Selects the storage nodes to test. Also returns findings for the paths that are left out.
 fn select_targets(
-    node: &row::Node,
-    storage: &[row::Node],
+    node: &Node,
+    storage: &[Node],
     observed: &Observations,
 ) -> (Vec<CheckTarget>, Vec<NodeFinding>) {
     let (mut targets, mut untested) = (Vec::new(), Vec::new());

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use stor_api::objects::{Controller, ControllerRole, ReplicaState, StopCheck, StopObstacle};
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::node;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
 use stor_decisions::observed::Observations;
 use stor_decisions::{status, verdict};
 use stor_input::address::host_and_port;
@@ -27,7 +27,7 @@ const MAX_PROBES_PER_NODE: usize = 256;
 /// Checks the machine of the node or controller `name`. Cancel-safe.
 pub async fn check(ctx: &Context, name: &str, mut controllers: Vec<Controller>) -> Result<StopCheck> {
     let mut view = ctx.read_view().await?;
-    let mut nodes = load::nodes(view.rows()).await?;
+    let mut nodes = node::nodes(view.rows()).await?;
     let node_hosts = nodes
         .iter()
         .filter(|node| node.name == name)
@@ -48,7 +48,7 @@ pub async fn check(ctx: &Context, name: &str, mut controllers: Vec<Controller>) 
     let stopped: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let mut volumes = BTreeMap::new();
     for node in &stopped {
-        let found = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
+        let found = volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
         volumes.extend(found.into_iter().map(|volume| (volume.name.clone(), volume)));
     }
     drop(view);

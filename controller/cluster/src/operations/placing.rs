@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stor_api::name;
 use stor_api::objects::PlacementVerdict;
-use stor_catalogue::{load, tenant};
+use stor_catalogue::{node, pool, tenant};
 use stor_decisions::placement::{self, Decision};
 use tokio::sync::watch;
 
@@ -35,8 +35,8 @@ pub(super) fn requested_nodes(nodes: &[String]) -> Result<BTreeSet<String>> {
 
 /// The nodes and pools that a placement chooses from.
 pub(super) async fn inventory(view: &mut ReadView) -> Result<Vec<placement::Node>> {
-    let nodes = load::nodes(view.rows()).await?;
-    let pools = load::pools(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
+    let pools = pool::pools(view.rows()).await?;
     let tenants = tenant::all(view.rows()).await?;
     Ok(placement::nodes(&nodes, &pools, &tenants, &view.observations))
 }

@@ -7,9 +7,8 @@ use stor_api::objects::{AccessKey, RemoteChange, RemoteSpec};
 use stor_api::{name, size};
 use stor_backup::job::Operation;
 use stor_backup::{Credentials, Secret, Settings};
-use stor_catalogue::backup::{self, Remote};
-use stor_catalogue::command::{ChangeRemote, StoredRemoteSpec};
 use stor_catalogue::outcome::Kind;
+use stor_catalogue::remote::{self, ChangeRemote, Remote, StoredRemoteSpec};
 use stor_catalogue::{Action, Outcome};
 
 use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote_request};
@@ -25,7 +24,7 @@ type Testing<'a> = BoxFuture<'a, Result<(Done, Option<String>)>>;
 
 /// Loads a remote that the caller may use.
 pub async fn require(view: &mut ReadView, name: &str) -> Result<Remote> {
-    let found = backup::remote(view.rows(), name).await?;
+    let found = remote::remote(view.rows(), name).await?;
     let found = found.filter(|remote| remote.is_granted_to(view.tenant()));
     found.ok_or_else(|| OperationError::not_found(Kind::Remote, name))
 }
@@ -50,7 +49,7 @@ pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Testing<'
             (None, instance) => instance.then_some(Credentials::Instance),
         };
         let mut view = ctx.read_view().await?;
-        let existing = backup::remote(view.rows(), &request.name).await?;
+        let existing = remote::remote(view.rows(), &request.name).await?;
         let mut spec = StoredRemoteSpec {
             name: request.name,
             settings: normalize(Settings {

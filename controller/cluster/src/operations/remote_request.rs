@@ -7,10 +7,12 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::{Listing, Query};
-use stor_catalogue::command::{By, NodeKind, StoredRemoteSpec};
+use stor_catalogue::cluster;
+use stor_catalogue::command::By;
 use stor_catalogue::feature_version::BACKUP_CHECKS;
-use stor_catalogue::load;
 use stor_catalogue::mirror::Mirror;
+use stor_catalogue::node::{self, NodeKind};
+use stor_catalogue::remote::StoredRemoteSpec;
 use stor_proto::satellite::RemoteRequest;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -89,7 +91,7 @@ pub(super) async fn test(
         found = found.or(warning(node, reply?));
     }
     // An older controller would store the remote without the ID.
-    if load::feature_version(ctx.read_view().await?.rows()).await? < BACKUP_CHECKS {
+    if cluster::feature_version(ctx.read_view().await?.rows()).await? < BACKUP_CHECKS {
         remote.settings.repository_id = None;
     }
     Ok(found)
@@ -126,7 +128,7 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
     let mut reports = cluster.observed.changes();
     loop {
         let mut view = cluster.read_view().await?;
-        let mut nodes = load::nodes(view.rows()).await?;
+        let mut nodes = node::nodes(view.rows()).await?;
         let observed = view.end();
         nodes.retain(|node| node.kind == NodeKind::Storage && observed.can_access(&node.name, remote));
         let mut names: Vec<String> = nodes.into_iter().map(|node| node.name).collect();

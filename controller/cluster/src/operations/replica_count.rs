@@ -2,8 +2,8 @@
 //! command each. A repeated request continues with the remaining steps.
 
 use stor_api::objects::ReplicaCountChange;
-use stor_catalogue::command::{ReplicaCount, SetReplicaCount};
-use stor_catalogue::{Action, Outcome, load, row};
+use stor_catalogue::volume::{ReplicaCount, SetReplicaCount, Volume};
+use stor_catalogue::{Action, Outcome, class};
 use stor_decisions::placement::{self, Step};
 
 use super::lookup::require_volume;
@@ -29,7 +29,7 @@ pub fn set<'a>(
             let mut view = ctx.read_view().await?;
             let volume = require_volume(&mut view, name).await?;
             let class = match &volume.spec.class {
-                Some(class) => load::class(view.rows(), class).await?.map(|class| class.spec),
+                Some(class) => class::class(view.rows(), class).await?.map(|class| class.spec),
                 None => None,
             };
             let desired =
@@ -70,7 +70,7 @@ pub fn set<'a>(
 }
 
 /// The volume's minimum of in-sync replicas, if a user chose it. `desired` is the volume's replica count.
-pub(super) fn chosen_min_in_sync(volume: &row::Volume, desired: usize) -> Option<u8> {
+pub(super) fn chosen_min_in_sync(volume: &Volume, desired: usize) -> Option<u8> {
     let policy = volume.min_in_sync_policy;
     let current = policy.target.unwrap_or(volume.row.min_in_sync);
     // Older versions did not record `volume set --min-in-sync`, so a minimum that is no default counts too.
@@ -86,11 +86,7 @@ pub(super) fn chosen_min_in_sync(volume: &row::Volume, desired: usize) -> Option
 
 /// Chooses the minimum of in-sync replicas: the requested one, else the volume's explicit one, else the default
 /// for the new count. `desired` is the volume's count before the change.
-fn with_min_in_sync(
-    volume: &row::Volume,
-    desired: usize,
-    wanted: &ReplicaCountChange,
-) -> Result<ReplicaCount> {
+fn with_min_in_sync(volume: &Volume, desired: usize, wanted: &ReplicaCountChange) -> Result<ReplicaCount> {
     let (chosen, replicas) = (chosen_min_in_sync(volume, desired), wanted.replicas);
     if let Some(current) = chosen.filter(|current| wanted.min_in_sync.is_none() && *current > replicas) {
         let name = &volume.name;
@@ -118,7 +114,7 @@ fn no_place(view: &ReadView, name: &str, rejection: placement::Rejection) -> Ope
     no_placement(view, title, remedy, rejection.decisions)
 }
 
-fn describe(volume: &row::Volume, count: ReplicaCount, steps: &[Step]) -> Vec<String> {
+fn describe(volume: &Volume, count: ReplicaCount, steps: &[Step]) -> Vec<String> {
     let (current, min) = (volume.row.min_in_sync, count.min_in_sync);
     let mut lines = vec![format!(
         "set the replica count of volume {} to {}",

@@ -1,7 +1,8 @@
 //! Checks, execution and description of planned additions and removals of replicas.
 
-use stor_catalogue::command::{PlaceReplica, RemoveReplica};
-use stor_catalogue::{Action, Rejected, row};
+use stor_catalogue::replica::{PlaceReplica, RemoveReplica};
+use stor_catalogue::volume::Volume;
+use stor_catalogue::{Action, Rejected};
 use stor_decisions::placement::Step;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, MAX_REPLICAS, SyncState, decide};
@@ -21,7 +22,7 @@ fn removed_by(steps: &[Step]) -> Vec<ReplicaId> {
 }
 
 /// The command that carries out `step`.
-pub(super) fn action_for(volume: &row::Volume, step: &Step) -> Action {
+pub(super) fn action_for(volume: &Volume, step: &Step) -> Action {
     let volume = volume.row.volume;
     match step.clone() {
         Step::Place(placement, replaces) => Action::PlaceReplica(PlaceReplica {
@@ -44,7 +45,7 @@ pub(super) async fn propose_all(ctx: &Context, actions: Vec<Action>) -> Result<b
 }
 
 /// Describes each step for a dry run.
-pub(super) fn describe_steps(volume: &row::Volume, steps: &[Step]) -> Vec<String> {
+pub(super) fn describe_steps(volume: &Volume, steps: &[Step]) -> Vec<String> {
     let node = |replica| {
         let member = volume.row.replicas.get(&replica);
         member.map_or("?", |member| member.node.as_str())
@@ -66,7 +67,7 @@ pub(super) fn describe_steps(volume: &row::Volume, steps: &[Step]) -> Vec<String
 /// `min_in_sync` is the minimum that those settings have.
 pub(super) async fn check_steps(
     view: &mut ReadView,
-    volume: &row::Volume,
+    volume: &Volume,
     steps: &[Step],
     min_in_sync: u8,
     evidence: &Evidence,

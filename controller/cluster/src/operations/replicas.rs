@@ -1,9 +1,10 @@
 //! Adds, moves and removes the replicas of a volume.
 
 use stor_api::objects::{PlacementVerdict, Plan, ReplicaSpec};
-use stor_catalogue::command::{PlaceReplica, Placement, RemoveReplica};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Outcome, Rejected, load, row};
+use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaLocation};
+use stor_catalogue::volume::{Placement, Volume};
+use stor_catalogue::{Action, Outcome, Rejected, class, node};
 use stor_decisions::placement;
 use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::ReplicaId;
@@ -86,9 +87,9 @@ pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: 
 
 /// Whether the replica is already being moved to the requested location. Fails if it is being moved
 /// elsewhere.
-fn is_already_moving(volume: &row::Volume, spec: &ReplicaSpec) -> Result<bool> {
+fn is_already_moving(volume: &Volume, spec: &ReplicaSpec) -> Result<bool> {
     let mut locations = volume.locations.iter();
-    let replaces = |location: &row::ReplicaLocation| {
+    let replaces = |location: &ReplicaLocation| {
         location.replaces.is_some() && location.replaces == spec.replaces.map(ReplicaId)
     };
     let Some((id, location)) = locations.find(|(_, location)| replaces(location)) else {
@@ -116,7 +117,7 @@ fn is_already_moving(volume: &row::Volume, spec: &ReplicaSpec) -> Result<bool> {
 
 async fn place(
     view: &mut ReadView,
-    volume: &row::Volume,
+    volume: &Volume,
     spec: &ReplicaSpec,
 ) -> Result<(Placement, Vec<PlacementVerdict>)> {
     let replaces = spec.replaces.map(ReplicaId);
@@ -127,12 +128,12 @@ async fn place(
         });
     }
     if let Some(node) = &spec.node
-        && load::node(view.rows(), node).await?.is_none()
+        && node::node(view.rows(), node).await?.is_none()
     {
         return Err(OperationError::not_found(Kind::Node, node));
     }
     let class = match &volume.spec.class {
-        Some(class) => load::class(view.rows(), class).await?.map(|class| class.spec),
+        Some(class) => class::class(view.rows(), class).await?.map(|class| class.spec),
         None => None,
     };
     let constraints = placement::ReplicaConstraints {
@@ -160,7 +161,7 @@ async fn place(
     Ok((placement, visible(view, decisions)))
 }
 
-fn steps(volume: &row::Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec<String> {
+fn steps(volume: &Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec<String> {
     let (node, pool) = (&placement.node, &placement.pool);
     let mut steps = vec![
         format!(
@@ -194,7 +195,7 @@ pub(super) async fn guard<'a>(
 /// Rejects the removal of replicas if no good one would remain. Force overrides that. In a protected volume, it only
 /// decides between replicas that differ.
 pub fn reject_data_loss(
-    volume: &row::Volume,
+    volume: &Volume,
     removed: &[ReplicaId],
     evidence: &Evidence,
     options: Options,

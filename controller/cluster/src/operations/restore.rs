@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
-use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self, Snapshot};
-use stor_catalogue::{Action, load};
+use stor_catalogue::snapshot::{self, CloneSpec, Restore, Snapshot};
+use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::placement;
 use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
 use stor_replication::ids::{Lineage, VolumeId};
@@ -134,13 +133,13 @@ async fn draft(
     };
     let mut restore = unplaced(new, row);
     let copies = judge(row, None, &view.observations).len();
-    if copies == 0 || load::volume_named(view.rows(), &spec.name).await?.is_some() {
+    if copies == 0 || volume::volume_named(view.rows(), &spec.name).await?.is_some() {
         // Applying the command decides whether an existing volume matches the request, and reports why no
         // snapshot replica is ready.
         return Ok(restore);
     }
     if row.tenant.is_some() {
-        let source = load::volume(view.rows(), row.volume).await?;
+        let source = volume::volume(view.rows(), row.volume).await?;
         let source = source.and_then(|volume| volume.spec.class);
         restore.new.spec.class = super::ceiling::class_of_copy(view, source, spec.class.clone()).await?;
     }
@@ -196,7 +195,7 @@ async fn place(
     mut restore: Restore,
 ) -> Result<Restore> {
     let (source, observed) = (
-        load::volume(view.rows(), row.volume).await?,
+        volume::volume(view.rows(), row.volume).await?,
         view.observations.clone(),
     );
     let copies: Vec<_> = readers(row, source.as_ref(), &observed)
@@ -206,8 +205,8 @@ async fn place(
     spec.checksums = source.as_ref().is_some_and(Volume::has_checksums);
     spec.clones = snapshot::clones_by_pool(view.rows(), row).await?;
     let nodes = inventory(view).await?;
-    let may_transfer =
-        load::feature_version(view.rows()).await? >= FAULT_RECOVERY && is_readable(row, &view.observations);
+    let may_transfer = cluster::feature_version(view.rows()).await? >= FAULT_RECOVERY
+        && is_readable(row, &view.observations);
     let local =
         placement::place_from_snapshot(&spec, &copies, &targets(&nodes, row, &view.observations, false));
     restore.transfer = local.is_err() && may_transfer;
@@ -243,7 +242,7 @@ async fn place(
 
 /// The number of replicas of the snapshot's volume, without those that are being removed or replaced.
 async fn source_replica_count(view: &mut ReadView, row: &Snapshot) -> Result<Option<usize>> {
-    let found = load::volumes(view.rows(), &[row.volume.to_string()]).await?;
+    let found = volume::volumes(view.rows(), &[row.volume.to_string()]).await?;
     Ok(found
         .first()
         .map(Volume::lasting_replicas)

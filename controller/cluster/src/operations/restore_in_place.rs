@@ -2,9 +2,9 @@
 
 use futures_util::future::BoxFuture;
 use stor_api::size;
-use stor_catalogue::command::InPlace;
+use stor_catalogue::backup::{self, InPlace};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, Outcome, backup, load};
+use stor_catalogue::{Action, Outcome, volume};
 use uuid::Uuid;
 
 use super::backup::{Address, Queued, find_volume_record};
@@ -21,7 +21,7 @@ pub(crate) async fn plan_growth(view: &mut ReadView, request: &mut InPlace) -> R
             "no volume can have the backup's size of {bytes} bytes"
         )));
     }
-    if let Some(volume) = load::volume(view.rows(), request.volume)
+    if let Some(volume) = volume::volume(view.rows(), request.volume)
         .await?
         .filter(|one| one.row.size < bytes)
     {

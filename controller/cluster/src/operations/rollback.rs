@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use stor_catalogue::checksums::Loss;
-use stor_catalogue::command::RollBack;
-use stor_catalogue::row;
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
+use stor_catalogue::snapshot::{RollBack, Snapshot, SnapshotReplica};
+use stor_catalogue::volume::Volume;
 use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::{readers, sources_to_check};
@@ -14,7 +13,7 @@ use stor_replication::ids::{Lineage, ReplicaId};
 use uuid::Uuid;
 
 /// Drafts a rollback that can be undone until it completes.
-pub fn draft(volume: &row::Volume, snapshot: &Snapshot, observed: &Observations) -> RollBack {
+pub fn draft(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> RollBack {
     let sources: Vec<_> = usable_sources(volume, snapshot, observed).into_keys().collect();
     RollBack {
         volume: volume.row.volume,
@@ -30,7 +29,7 @@ pub fn draft(volume: &row::Volume, snapshot: &Snapshot, observed: &Observations)
 /// Returns the readable snapshot replicas in working pools. One that shares a pool with a failed volume replica
 /// is omitted if there are others, because the same disk would fail again.
 pub fn usable_sources<'a>(
-    volume: &row::Volume,
+    volume: &Volume,
     snapshot: &'a Snapshot,
     observed: &'a Observations,
 ) -> BTreeMap<ReplicaId, &'a SnapshotReplica> {
@@ -56,7 +55,7 @@ pub fn usable_sources<'a>(
 }
 
 /// Whether the rollback would give up good data of the volume for sectors that no available snapshot replica has.
-pub fn adds_damage(volume: &row::Volume, snapshot: &Snapshot, observed: &Observations) -> bool {
+pub fn adds_damage(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> bool {
     let online = readers(snapshot, Some(volume), observed);
     let loss = snapshot.loss_among(|id| online.iter().any(|one| one.id == id && one.is_online));
     let lost = Loss::listed(checksums::damage(volume, observed).lost.into_keys().collect());

@@ -1,8 +1,7 @@
 //! The choice of an attachment's transport among those that its node has probed.
 
 use stor_api::name::TransportKind;
-use stor_catalogue::command::Probe;
-use stor_catalogue::row::Node;
+use stor_catalogue::node::{Node, Probe};
 use stor_decisions::target::can_export;
 
 use super::{Explanation, OperationError, Result};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{Checksums, PlacementVerdict, Plan, VolumeRequest};
 use stor_api::{name, size};
-use stor_catalogue::command::{NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
-use stor_catalogue::{Action, load};
+use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
+use stor_catalogue::{Action, class};
 use stor_decisions::observed::Observations;
 use stor_decisions::placement;
 use stor_replication::ids::{Lineage, VolumeId};
@@ -62,9 +62,9 @@ pub(super) async fn format_of(ctx: &Context, request: &VolumeRequest) -> Result<
     let mut sector_size = request.sector_size;
     if let (None, Some(class)) = (sector_size, &request.class) {
         let mut view = ctx.read_view().await?;
-        sector_size = match load::volume_named(view.rows(), &request.name).await? {
+        sector_size = match volume::volume_named(view.rows(), &request.name).await? {
             Some(existing) => existing.format.sector_size,
-            None => load::class(view.rows(), class)
+            None => class::class(view.rows(), class)
                 .await?
                 .and_then(|class| class.spec.sector_size),
         };
@@ -165,7 +165,7 @@ async fn draft(
     needs: &Needs<'_>,
 ) -> Result<(NewVolume, Vec<PlacementVerdict>)> {
     let class = class_of(view, spec).await?;
-    let existing = load::volume_named(view.rows(), name).await?;
+    let existing = volume::volume_named(view.rows(), name).await?;
     let checksums = if let Some(volume) = &existing {
         // A repeated request still matches its volume after the default has changed.
         needs.checksums.unwrap_or(volume.has_checksums())

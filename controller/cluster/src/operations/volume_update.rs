@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
 use stor_api::objects::{LOCALITY_PROPERTY, Limits, Locality, VolumeChange};
 use stor_api::{name, size};
-use stor_catalogue::command::{Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties};
-use stor_catalogue::{Action, load, row};
+use stor_catalogue::Action;
+use stor_catalogue::volume::{
+    self, Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties, Volume,
+};
 use stor_decisions::{drbd_device, placement};
 
 use super::lookup::require_volume;
@@ -75,7 +77,7 @@ pub fn update<'a>(
 /// affected, so it would otherwise wait for the renewal of the attach tokens.
 async fn notify_attached_nodes(ctx: &Context, name: &str) -> Result<()> {
     let mut view = ctx.read_view().await?;
-    if let Some(volume) = load::volume_named(view.rows(), name).await? {
+    if let Some(volume) = volume::volume_named(view.rows(), name).await? {
         let nodes = volume.row.owner.into_iter().chain(volume.secondaries.into_keys());
         let changes = nodes.map(|node| (node, DesiredChanges::unmarked(volume.row.volume)));
         ctx.cluster().sessions.notify(changes.collect());
@@ -85,7 +87,7 @@ async fn notify_attached_nodes(ctx: &Context, name: &str) -> Result<()> {
 
 async fn grow_to(
     view: &mut ReadView,
-    volume: &row::Volume,
+    volume: &Volume,
     expect: Option<u64>,
     bytes: u64,
 ) -> Result<(Action, Vec<String>)> {
@@ -111,7 +113,7 @@ async fn grow_to(
     Ok((action, grow_steps(volume, bytes)))
 }
 
-fn set_limits(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
+fn set_limits(volume: &Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
     let action = Action::SetRateLimits(SetRateLimits {
         name: volume.name.clone(),
         expect,
@@ -124,7 +126,7 @@ fn set_limits(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Act
 }
 
 fn set_properties(
-    volume: &row::Volume,
+    volume: &Volume,
     expect: Option<u64>,
     properties: &BTreeMap<String, String>,
 ) -> Result<(Action, Vec<String>)> {
@@ -169,7 +171,7 @@ fn check_device_properties(volume: &str, properties: &BTreeMap<String, String>) 
 }
 
 fn set_min_in_sync(
-    volume: &row::Volume,
+    volume: &Volume,
     expect: Option<u64>,
     wanted: Option<u8>,
 ) -> Result<(Action, Vec<String>)> {
@@ -191,7 +193,7 @@ fn set_min_in_sync(
 /// provisioning limits. Fails at the first pool that cannot.
 pub(super) async fn check_capacity(
     view: &mut ReadView,
-    volume: &row::Volume,
+    volume: &Volume,
     bytes: u64,
 ) -> Result<Vec<Placement>> {
     let additional = bytes.saturating_sub(volume.row.size.max(volume.grow_to.unwrap_or(0)));
@@ -248,7 +250,7 @@ pub(super) async fn check_capacity(
     Ok(pools)
 }
 
-fn grow_steps(volume: &row::Volume, bytes: u64) -> Vec<String> {
+fn grow_steps(volume: &Volume, bytes: u64) -> Vec<String> {
     let size = size::format(bytes);
     let nodes = volume.row.replicas.values().map(|member| member.node.as_str());
     let mut steps: Vec<String> = nodes

@@ -3,9 +3,8 @@
 use sqlx::SqliteConnection;
 use stor_backup::BackupName;
 use stor_backup::job::{Findings, Summary};
-use stor_catalogue::backup::{self, Damage, Job};
-use stor_catalogue::command::{JobEnd, JobResult};
-use stor_catalogue::{Action, load, schedule};
+use stor_catalogue::backup::{self, Damage, Job, JobEnd, JobResult};
+use stor_catalogue::{Action, schedule, volume};
 use stor_decisions::observed::Observations;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
@@ -94,7 +93,7 @@ async fn has_checksums(conn: &mut SqliteConnection, job: &Job) -> sqlx::Result<b
     let Some(id) = volume_id(job) else {
         return Ok(false);
     };
-    Ok(load::volume(conn, VolumeId(id))
+    Ok(volume::volume(conn, VolumeId(id))
         .await?
         .is_some_and(|volume| volume.has_checksums()))
 }

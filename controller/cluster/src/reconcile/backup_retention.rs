@@ -3,9 +3,8 @@
 use sqlx::SqliteConnection;
 use stor_backup::BackupName;
 use stor_backup::job::{Deletion, OwnedBackup, Summary, Task};
-use stor_catalogue::backup::{self, Job};
+use stor_catalogue::backup::{self, Job, NewJob};
 use stor_catalogue::checksums::Loss;
-use stor_catalogue::command::NewJob;
 use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
 use stor_decisions::schedule::expired;
 use stor_replication::ids::SnapshotId;

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use sqlx::SqliteConnection;
 use stor_api::objects::CATALOGUE_VOLUME;
 use stor_backup::job::{Overwrite, Summary, Task as JobTask};
-use stor_catalogue::backup::{self, Job};
-use stor_catalogue::command::{AssignBackupJob, NodeKind, StoredRemoteSpec};
-use stor_catalogue::row::ReplicaPhase;
+use stor_catalogue::backup::{self, AssignBackupJob, Job};
+use stor_catalogue::node::{self, NodeKind};
+use stor_catalogue::remote::{self, StoredRemoteSpec};
+use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
-use stor_catalogue::{Action, load};
+use stor_catalogue::{Action, volume};
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::readers;
 use stor_proto::Features;
@@ -105,7 +106,7 @@ impl Dispatcher {
             }
         } else if let Some(job) = catalogue_job
             && let (Some(remote), JobTask::Backup(description)) =
-                (backup::remote(conn, &job.remote).await?, job.task)
+                (remote::remote(conn, &job.remote).await?, job.task)
         {
             self.upload = Some(Upload::start(
                 Arc::clone(cluster),
@@ -331,7 +332,7 @@ impl Dispatcher {
 
 /// A remote cannot be deleted while it has unfinished jobs.
 async fn remote_of(conn: &mut SqliteConnection, job: &Job) -> sqlx::Result<StoredRemoteSpec> {
-    let remote = backup::remote(conn, &job.remote).await?;
+    let remote = remote::remote(conn, &job.remote).await?;
     Ok(remote.ok_or(sqlx::Error::RowNotFound)?.spec)
 }
 
@@ -343,7 +344,7 @@ async fn candidates(
     observed: &Observations,
 ) -> sqlx::Result<Result<Option<Vec<String>>, Failure>> {
     let JobTask::Backup(description) = &job.task else {
-        let storage = load::nodes(conn)
+        let storage = node::nodes(conn)
             .await?
             .into_iter()
             .filter(|node| node.kind == NodeKind::Storage);
@@ -360,7 +361,7 @@ async fn candidates(
         ))),
         SnapshotPhase::Deleting => Err(Failure::Final("the snapshot was deleted".to_owned())),
         SnapshotPhase::Ready => {
-            let volume = load::volume(conn, snapshot.volume).await?;
+            let volume = volume::volume(conn, snapshot.volume).await?;
             // Of equally busy nodes, the first is chosen.
             let readers = readers(&snapshot, volume.as_ref(), observed);
             Ok(Some(readers.iter().map(|one| one.copy.node.clone()).collect()))
@@ -377,7 +378,7 @@ async fn restore_obstacle(
     let JobTask::Restore { target, .. } = &job.task else {
         return Ok(None);
     };
-    let Some(volume) = load::volume(conn, VolumeId(*target))
+    let Some(volume) = volume::volume(conn, VolumeId(*target))
         .await?
         .filter(|volume| !volume.unverified)
     else {

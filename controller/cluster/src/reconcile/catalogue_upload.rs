@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use stor_backup::job::{Deletion, Summary};
 use stor_backup::{Description, ErrorKind, Patience, Progress, Repository, Throttle};
-use stor_catalogue::command::StoredRemoteSpec;
+use stor_catalogue::remote::StoredRemoteSpec;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 

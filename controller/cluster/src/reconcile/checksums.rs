@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::SqliteConnection;
-use stor_catalogue::checksums::{ChecksumPhase, MAX_LOST_SECTORS, PoolCounters};
-use stor_catalogue::command::{
-    ChecksumsObserved, LostSectorsObserved, PoolErrorsObserved, SnapshotChecked, StartScrub,
-};
+use stor_catalogue::checksums::{ChecksumPhase, ChecksumsObserved, LostSectorsObserved, MAX_LOST_SECTORS};
 use stor_catalogue::feature_version::CHECKSUMS;
-use stor_catalogue::row::{Volume, VolumePhase};
-use stor_catalogue::snapshot::{self, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
-use stor_catalogue::{Action, load};
+use stor_catalogue::pool::{self, PoolCounters, PoolErrorsObserved};
+use stor_catalogue::scrub::StartScrub;
+use stor_catalogue::snapshot::{self, SnapshotChecked, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
 use stor_replication::ids::VolumeId;
@@ -36,7 +35,7 @@ impl Recorder {
         observed: &Observations,
         rate: u64,
     ) -> sqlx::Result<Vec<Action>> {
-        if load::feature_version(conn).await? < CHECKSUMS {
+        if cluster::feature_version(conn).await? < CHECKSUMS {
             return Ok(Vec::new());
         }
         let mut actions = pool_errors(conn, observed).await?;
@@ -192,7 +191,7 @@ async fn pool_errors(conn: &mut SqliteConnection, observed: &Observations) -> sq
     {
         return Ok(Vec::new());
     }
-    let changed = load::pools(conn).await?.into_iter().filter_map(|pool| {
+    let changed = pool::pools(conn).await?.into_iter().filter_map(|pool| {
         let report = observed.last(&pool.spec.node)?;
         let status = report.pool(&pool).filter(|status| status.checksum_errors > 0)?;
         let counters = PoolCounters {

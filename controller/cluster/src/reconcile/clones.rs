@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::command::{CloneSpec, DeleteSnapshot, FailClone};
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
+use stor_catalogue::snapshot::{
+    self, CloneSpec, DeleteSnapshot, FailClone, Snapshot, SnapshotFilter, SnapshotPhase,
+};
 use stor_catalogue::{Action, Rejected};
 use stor_decisions::policy::Timeouts;
 use stor_replication::ids::SnapshotId;

@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::Action;
-use stor_catalogue::command::PoolFailure;
 use stor_catalogue::feature_version::REPLICA_REPAIR;
-use stor_catalogue::load::pool_failure::{self, PoolCondition};
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row::Volume;
+use stor_catalogue::pool::{self, PoolCondition, PoolFailure};
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
+use stor_catalogue::{Action, class, cluster, node};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::{failure, has_failed};
 use stor_decisions::placement;
@@ -55,7 +53,7 @@ pub async fn plan_evacuation(
     }
     let mut volumes: BTreeMap<String, Volume> = BTreeMap::new();
     for node in affected {
-        let on = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
+        let on = volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
         volumes.extend(on.into_iter().map(|volume| (volume.name.clone(), volume)));
     }
     let mut classes = BTreeMap::new();
@@ -64,12 +62,12 @@ pub async fn plan_evacuation(
         .filter_map(|volume| volume.spec.class.clone())
         .collect();
     for class in names {
-        if let Some(found) = load::class(view.rows(), &class).await? {
+        if let Some(found) = class::class(view.rows(), &class).await? {
             classes.insert(class, found.spec);
         }
     }
-    let nodes = load::nodes(view.rows()).await?;
-    let pools = load::pools(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
+    let pools = pool::pools(view.rows()).await?;
     let tenants = stor_catalogue::tenant::all(view.rows()).await?;
     let nodes = placement::nodes(&nodes, &pools, &tenants, &view.observations);
     let volumes: Vec<Volume> = volumes.into_values().collect();
@@ -78,15 +76,15 @@ pub async fn plan_evacuation(
 
 /// The failed pools and lost replicas, with the pools that are due for a rebuild now.
 pub async fn failures(cluster: &Cluster, view: &mut ReadView) -> Result<Failures, ClusterError> {
-    let conditions = pool_failure::conditions(view.rows()).await?;
-    let lost = pool_failure::lost_replicas(view.rows()).await?;
+    let conditions = pool::conditions(view.rows()).await?;
+    let lost = pool::lost_replicas(view.rows()).await?;
     let mut failures = Failures::find(&conditions, lost, &view.observations);
     if cluster.policy.replace_after.is_some() {
         add_damaged(view, &mut failures).await?;
     }
     if !failures.failed.is_empty() && cluster.grace_period_over() {
-        let nodes = load::nodes(view.rows()).await?;
-        let pools = load::pools(view.rows()).await?;
+        let nodes = node::nodes(view.rows()).await?;
+        let pools = pool::pools(view.rows()).await?;
         let occupied = pools.into_iter().filter(|pool| pool.replicas > 0);
         let occupied = occupied.map(|pool| (pool.spec.node, pool.spec.name)).collect();
         let now = jiff::Timestamp::now();
@@ -109,10 +107,10 @@ async fn add_damaged(view: &mut ReadView, failures: &mut Failures) -> Result<(),
         .nodes()
         .flat_map(|(_, report)| report.unrecoverable.iter());
     let ids: BTreeSet<String> = reported.map(|(volume, _)| volume.to_string()).collect();
-    if ids.is_empty() || load::feature_version(view.rows()).await? < REPLICA_REPAIR {
+    if ids.is_empty() || cluster::feature_version(view.rows()).await? < REPLICA_REPAIR {
         return Ok(());
     }
-    for volume in load::volumes(view.rows(), &Vec::from_iter(ids)).await? {
+    for volume in volume::volumes(view.rows(), &Vec::from_iter(ids)).await? {
         for (id, member) in &volume.row.replicas {
             let is_damaged = observed
                 .replica(&member.node, volume.row.volume, *id)

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{EvacuationMode, PlaceReplica, RemoveReplica};
-use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::node::{EvacuationMode, Node};
+use stor_catalogue::replica::{PlaceReplica, RemoveReplica};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::{OFFLINE_AFTER, Observations};
 use stor_decisions::placement;
 use stor_decisions::placement::evacuation::{EvacuatedNode, EvacuationAction, nodes, steps};

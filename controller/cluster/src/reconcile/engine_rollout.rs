@@ -11,9 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sqlx::SqliteConnection;
-use stor_catalogue::command::{AbortEngineUpgrade, AdvanceEngineRollout, ChangeEnd, RolloutStep};
-use stor_catalogue::engine_rollout::{self, ChangeState, EngineChange, Rollout, RolloutPhase};
-use stor_catalogue::{Action, load, row};
+use stor_catalogue::Action;
+use stor_catalogue::engine_rollout::{
+    self, AbortEngineUpgrade, AdvanceEngineRollout, ChangeEnd, ChangeState, EngineChange, Rollout,
+    RolloutPhase, RolloutStep,
+};
+use stor_catalogue::volume::{self, Volume};
 use stor_decisions::observed::Observations;
 use stor_decisions::status::engine::{Reported, attached_nodes};
 use stor_proto::satellite::{EngineChangeOutcome, EngineChangeStatus, EngineState, EngineStatus};
@@ -110,7 +113,7 @@ pub(crate) async fn decide(
         _ => &changing,
     };
     let needed = ids(needed.iter().map(|change| change.volume));
-    let volumes = load::volumes(conn, &needed).await?;
+    let volumes = volume::volumes(conn, &needed).await?;
     let state = State {
         rollout,
         changing,
@@ -156,7 +159,7 @@ struct State<'a> {
     done: Vec<&'a EngineChange>,
     pending: Vec<&'a EngineChange>,
     /// The rows that the current phase needs.
-    volumes: BTreeMap<VolumeId, row::Volume>,
+    volumes: BTreeMap<VolumeId, Volume>,
     observed: &'a Observations,
     idle: Duration,
 }
@@ -192,7 +195,7 @@ impl State<'_> {
     }
 
     /// The row of the volume, if it is still attached on the node.
-    fn attached(&self, change: &EngineChange) -> Option<&row::Volume> {
+    fn attached(&self, change: &EngineChange) -> Option<&Volume> {
         let row = self.volumes.get(&change.volume);
         row.filter(|row| attached_nodes(row).contains(&change.node.as_str()))
     }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::command::PoolFailure;
-use stor_catalogue::load::pool_failure::PoolCondition;
-use stor_catalogue::row::Volume;
+use stor_catalogue::pool::{PoolCondition, PoolFailure};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::failures::has_failed;
 use stor_decisions::observed::{NodeReport, Observations};
 use stor_decisions::placement::evacuation::{EvacuatedNode, EvacuationAction, steps};
@@ -210,7 +209,7 @@ fn replica_is_rebuilt_on_own_node_without_spare_node() {
 fn offline_resync_waits_for_unusable_replica_until_it_is_replaced() {
     let engine_node = |replaces: Option<ReplicaId>| {
         let mut volume = both_in_sync();
-        let placement = stor_catalogue::command::Placement {
+        let placement = stor_catalogue::volume::Placement {
             node: "s3".into(),
             pool: "sp01".into(),
             pool_revision: 1,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::volume::{self, VolumeFilter};
 use stor_decisions::observed::LocalityObstacles;
 use stor_decisions::placement::rebalance::locality::LocalityPlanner;
 
@@ -45,7 +45,7 @@ impl Locality {
 
     async fn reconcile(&mut self, cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
         let mut view = cluster.local_read_view().await?;
-        let mut volumes = load::volumes_matching(view.rows(), VolumeFilter::NotLocal).await?;
+        let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::NotLocal).await?;
         // The second query returns these.
         volumes.retain(|volume| {
             volume
@@ -58,7 +58,7 @@ impl Locality {
             cluster.observed.set_locality_obstacles(LocalityObstacles::new());
             return Ok(Vec::new());
         }
-        volumes.extend(load::volumes_matching(view.rows(), VolumeFilter::Moving).await?);
+        volumes.extend(volume::volumes_matching(view.rows(), VolumeFilter::Moving).await?);
         let (classes, nodes) = classes_and_nodes(&mut view).await?;
         let (moves, obstacles) =
             self.planner

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use stor_backup::Record;
 use stor_backup::job::History;
-use stor_catalogue::command::{AdvanceMirrors, MirrorStep, RollBack};
-use stor_catalogue::mirror::{self, Mirror};
-use stor_catalogue::row::{Volume, VolumePhase};
-use stor_catalogue::{Action, backup, load, snapshot};
+use stor_catalogue::mirror::{self, AdvanceMirrors, Mirror, MirrorStep};
+use stor_catalogue::remote::{self, Remote};
+use stor_catalogue::snapshot::{self, RollBack};
+use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::mirror::{Facts, decide};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -96,7 +97,7 @@ impl Mirrors {
             watch.collect();
             self.0.insert(mirror.volume, watch);
         }
-        for remote in backup::remotes(view.rows()).await? {
+        for remote in remote::remotes(view.rows()).await? {
             self.start_polls(cluster, &remote, &rows);
         }
         let mut all = BTreeMap::new();
@@ -121,7 +122,7 @@ impl Mirrors {
             };
             all.insert(mirror.volume, facts);
         }
-        let mut steps = decide(&all, load::cluster_id(view.rows()).await?.unwrap_or_default());
+        let mut steps = decide(&all, cluster::cluster_id(view.rows()).await?.unwrap_or_default());
         for advance in &mut steps {
             if let (MirrorStep::Announce(_) | MirrorStep::Update(_), [(id, _)]) =
                 (&advance.step, &*advance.mirrors)
@@ -144,7 +145,7 @@ impl Mirrors {
     }
 
     /// Polls for the mirrors of one remote that have waited longest.
-    fn start_polls(&mut self, cluster: &Arc<Cluster>, remote: &backup::Remote, rows: &[(Mirror, Volume)]) {
+    fn start_polls(&mut self, cluster: &Arc<Cluster>, remote: &Remote, rows: &[(Mirror, Volume)]) {
         let mut due: Vec<_> = rows
             .iter()
             .map(|(mirror, _)| mirror)

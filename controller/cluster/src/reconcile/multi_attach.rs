@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{ChangeSecondary, SecondaryChange};
-use stor_catalogue::row::{Attachment, Volume, VolumePhase};
+use stor_catalogue::attachment::{Attachment, ChangeSecondary, SecondaryChange};
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_decisions::drbd_device;
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::DeviceUse;
@@ -99,8 +99,8 @@ mod tests {
     use super::super::tests::{observations, without};
     use super::*;
     use crate::samples::volume;
-    use stor_catalogue::command::Purpose;
-    use stor_catalogue::row::FencedAttachment;
+    use stor_catalogue::attachment::FencedAttachment;
+    use stor_catalogue::attachment::Purpose;
 
     fn secondary(number: u64, read_only: bool) -> Attachment {
         Attachment {

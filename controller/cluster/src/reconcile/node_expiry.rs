@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_catalogue::command::ExpireNode;
-use stor_catalogue::row::Node;
-use stor_catalogue::{Action, load};
+use stor_catalogue::node::{self, ExpireNode, Node};
+use stor_catalogue::{Action, recovery};
 
 use super::{MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
@@ -37,11 +36,11 @@ async fn due(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
     let mut actions = Vec::new();
     // A restored catalogue may not know a node's attachments.
-    if load::must_retain(view.rows()).await? {
+    if recovery::must_retain(view.rows()).await? {
         return Ok(actions);
     }
     let now = jiff::Timestamp::now();
-    for node in load::nodes(view.rows()).await? {
+    for node in node::nodes(view.rows()).await? {
         if let Some(action) = expiry(&node, cluster.policy.node_expiry, now)
             && actions.len() < MAX_PROPOSALS_PER_PASS
             && !view.observations.online(&node.name)
@@ -66,7 +65,7 @@ fn expiry(node: &Node, limit: Option<Duration>, now: jiff::Timestamp) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use stor_catalogue::command::NodeKind;
+    use stor_catalogue::node::NodeKind;
 
     use super::*;
     use crate::reconcile::tests::node_row;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{Detach, NodeConnection, PoolsObserved, ReplicasObserved};
-use stor_catalogue::load::PendingReplica;
-use stor_catalogue::row::{Node, ReplicaPhase, Volume};
+use stor_catalogue::attachment::Detach;
+use stor_catalogue::node::{Node, NodeConnection};
+use stor_catalogue::pool::PoolsObserved;
+use stor_catalogue::replica::{PendingReplica, ReplicaPhase, ReplicasObserved};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::ReplicaState;
 

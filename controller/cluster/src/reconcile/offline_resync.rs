@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use stor_api::name::TransportKind;
 use stor_catalogue::Action;
-use stor_catalogue::command::{Attach, Detach, Purpose};
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::attachment::{Attach, Detach, Purpose};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::policy::Timeouts;

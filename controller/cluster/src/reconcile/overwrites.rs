@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sqlx::SqliteConnection;
 use stor_backup::job::Overwrite;
-use stor_catalogue::load;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
+use stor_catalogue::volume;
 use stor_decisions::observed::Observations;
 use stor_proto::Features;
 use stor_proto::satellite::EngineState;
@@ -17,7 +17,7 @@ pub(super) const NO_ENGINE: &str = "the volume's engine has not started";
 
 /// Whether the engine to which a running job is bound still has the volume.
 pub(super) async fn has_engine(conn: &mut SqliteConnection, task: &Overwrite) -> sqlx::Result<bool> {
-    let volume = load::volume(conn, VolumeId(task.target)).await?;
+    let volume = volume::volume(conn, VolumeId(task.target)).await?;
     Ok(volume.is_some_and(|volume| volume.row.owner.is_some() && volume.row.view.epoch.0 == task.epoch))
 }
 
@@ -39,7 +39,7 @@ pub(super) async fn node(
     observed: &Observations,
     node_timeout: Duration,
 ) -> sqlx::Result<Result<Next, String>> {
-    let Some(volume) = load::volume(conn, VolumeId(task.target)).await? else {
+    let Some(volume) = volume::volume(conn, VolumeId(task.target)).await? else {
         return Ok(Err("the volume was deleted".to_owned()));
     };
     // Nothing is overwritten before a snapshot keeps it. A standby that has lost its snapshot needs the update.

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{DeleteVolume, GrowVolume, RemoveReplica};
-use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::replica::{RemoveReplica, ReplicaPhase};
+use stor_catalogue::volume::{DeleteVolume, GrowVolume, Volume, VolumePhase};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use stor_catalogue::command::{Attach, Detach, Purpose};
-use stor_catalogue::row::{Attachment, Volume, VolumePhase};
-use stor_catalogue::{Action, load};
+use stor_catalogue::Action;
+use stor_catalogue::attachment::{Attach, Attachment, Detach, Purpose};
+use stor_catalogue::volume::{self, Volume, VolumePhase};
 use stor_decisions::drbd_device::{self, current_use, last_use};
 use stor_decisions::observed::{NodeReport, Observations};
 use stor_decisions::offline_use::{self, OfflineUse};
@@ -82,7 +82,7 @@ impl Switchovers {
         let volumes = if candidates.is_empty() {
             Vec::new()
         } else {
-            load::volumes(cluster.local_read_view().await?.rows(), &candidates).await?
+            volume::volumes(cluster.local_read_view().await?.rows(), &candidates).await?
         };
         let mut actions = self.decide(&volumes, &observed, cluster.time_as_leader(), Instant::now());
         // The driver would propose these without the lock, when a user's detach may have found nothing to do.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stor_catalogue::Action;
-use stor_catalogue::command::{PlaceReplica, StoredClassSpec};
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::class::{self, StoredClassSpec};
+use stor_catalogue::replica::PlaceReplica;
+use stor_catalogue::volume::{self, VolumeFilter};
+use stor_catalogue::{Action, cluster, node, pool};
 use stor_decisions::placement;
 use stor_decisions::placement::rebalance::{self, Plan};
 
@@ -36,7 +37,7 @@ impl Task for Rebalance {
 
 /// Plans at most `limit` moves for the cluster as it is now.
 pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, ClusterError> {
-    let volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let volumes = volume::volumes_matching(view.rows(), VolumeFilter::All).await?;
     let (classes, nodes) = classes_and_nodes(view).await?;
     Ok(rebalance::plan(
         &volumes,
@@ -51,12 +52,12 @@ pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, C
 pub(super) async fn classes_and_nodes(
     view: &mut ReadView,
 ) -> Result<(BTreeMap<String, StoredClassSpec>, Vec<placement::Node>), ClusterError> {
-    let classes = load::classes_page(view.rows(), "", u64::from(u32::MAX)).await?;
+    let classes = class::classes_page(view.rows(), "", u64::from(u32::MAX)).await?;
     let classes = classes
         .into_iter()
         .map(|class| (class.spec.name.clone(), class.spec));
-    let nodes = load::nodes(view.rows()).await?;
-    let pools = load::pools(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
+    let pools = pool::pools(view.rows()).await?;
     let tenants = stor_catalogue::tenant::all(view.rows()).await?;
     let nodes = placement::nodes(&nodes, &pools, &tenants, &view.observations);
     Ok((classes.collect(), nodes))
@@ -65,7 +66,7 @@ pub(super) async fn classes_and_nodes(
 /// The next commands of the rebalance, if one runs.
 async fn reconcile(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
-    let Some(max_moves) = load::rebalance(view.rows()).await? else {
+    let Some(max_moves) = cluster::rebalance(view.rows()).await? else {
         return Ok(Vec::new());
     };
     let max_moves = usize::try_from(max_moves).unwrap_or(usize::MAX);
@@ -93,7 +94,7 @@ fn decide(plan: Plan, max_moves: usize) -> Vec<Action> {
 
 #[cfg(test)]
 mod tests {
-    use stor_catalogue::command::Placement;
+    use stor_catalogue::volume::Placement;
     use stor_decisions::placement::rebalance::Move;
     use stor_replication::ids::{ReplicaId, VolumeId};
 

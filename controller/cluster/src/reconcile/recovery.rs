@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::NodeKind;
-use stor_catalogue::row::{Node, Timeline, Volume, VolumePhase};
+use stor_catalogue::node::{Node, NodeKind};
+use stor_catalogue::recovery::Timeline;
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_decisions::observed::Observations;
 use stor_decisions::recovery::{Findings, RecoveryStatus, recovery_status};
 use stor_pki::RevokedKeys;

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_catalogue::checksums::CheckState;
-use stor_catalogue::command::{DropSnapshotReplica, PruneSnapshots, RemoveReplica, SnapshotChecked};
-use stor_catalogue::row::Volume;
-use stor_catalogue::schedule::{self, Content};
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotReplicaPhase};
-use stor_catalogue::{Action, Outcome, load};
+use stor_catalogue::replica::RemoveReplica;
+use stor_catalogue::schedule::{self, Content, PruneSnapshots};
+use stor_catalogue::snapshot::{
+    self, DropSnapshotReplica, Snapshot, SnapshotChecked, SnapshotFilter, SnapshotReplicaPhase,
+};
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, Outcome};
 use stor_decisions::verdict::snapshot::{Judged, judge};
 use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::{ReplicaId, SnapshotId};
@@ -58,7 +60,7 @@ impl Survivor {
         Ok(match action {
             Action::RemoveReplica(RemoveReplica { volume, replica }) => {
                 // A user may have cancelled the move in the meantime.
-                let volume = load::volume(rows, *volume)
+                let volume = volume::volume(rows, *volume)
                     .await?
                     .filter(|volume| volume.row.revision <= decided);
                 volume.map(|volume| Self::Volume(volume, *replica))
@@ -74,7 +76,7 @@ impl Survivor {
                 {
                     return Ok(Some(Self::Unneeded));
                 }
-                let volume = load::volume(rows, snapshot.volume).await?;
+                let volume = volume::volume(rows, snapshot.volume).await?;
                 volume.map(|volume| Self::MovedSnapshot(Box::new(snapshot), volume))
             }
             Action::PruneSnapshots(PruneSnapshots { after, expired, .. }) => {
@@ -93,7 +95,7 @@ impl Survivor {
                 let Some(first) = successors.first() else {
                     return Ok(Some(Self::Unneeded));
                 };
-                let volume = load::volume(rows, first.volume).await?;
+                let volume = volume::volume(rows, first.volume).await?;
                 let all = successors
                     .into_iter()
                     .filter_map(|one| replaced.remove(&one.id).map(|expired| (one, expired)));

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{PoolRepaired, ReplicaRepaired};
+use stor_catalogue::pool::PoolRepaired;
+use stor_catalogue::replica::ReplicaRepaired;
 use stor_decisions::observed::Observations;
 use stor_replication::ids::{ReplicaId, VolumeId};
 

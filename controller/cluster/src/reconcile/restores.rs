@@ -4,12 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use stor_catalogue::Action;
-use stor_catalogue::command::RetryRestore;
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::load::{self, PendingReplica};
-use stor_catalogue::row::{ReplicaPhase, Volume};
-use stor_catalogue::snapshot;
+use stor_catalogue::replica::{PendingReplica, ReplicaPhase};
+use stor_catalogue::snapshot::{self, RetryRestore};
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::SnapshotId;
@@ -33,10 +32,10 @@ pub(super) async fn retry(
         .map(|one| one.volume.to_string())
         .collect();
     let mut actions = Vec::new();
-    if ids.is_empty() || load::feature_version(view.rows()).await? < FAULT_RECOVERY {
+    if ids.is_empty() || cluster::feature_version(view.rows()).await? < FAULT_RECOVERY {
         return Ok(actions);
     }
-    for volume in load::volumes(view.rows(), &Vec::from_iter(ids)).await? {
+    for volume in volume::volumes(view.rows(), &Vec::from_iter(ids)).await? {
         if !volume.is_unused() || !waits_for_unusable_pool(&volume, &view.observations) {
             continue;
         }

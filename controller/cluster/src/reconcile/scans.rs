@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::command::DropSnapshotReplica;
 use stor_catalogue::feature_version::SLOW_REPLICAS;
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self, SnapshotFilter};
-use stor_catalogue::{Action, load};
+use stor_catalogue::snapshot::{self, DropSnapshotReplica, SnapshotFilter};
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::placement::slow_replicas::SlowReplicas;
 use stor_decisions::policy::Policy;
 use stor_decisions::status;
@@ -52,7 +51,7 @@ async fn scan(
         (ids(index.deviating(observed)), ids(index.unsteady()))
     });
     let (mut view, (deviating, unsteady)) = selected.await?;
-    let rows = load::volumes(view.rows(), &deviating).await?;
+    let rows = volume::volumes(view.rows(), &deviating).await?;
     let events = slow.observe(&rows, &view.observations, now);
     let mut overdue = status::scan_waits(clock, &rows, &view.observations, now);
     overdue.unreachable.extend(slow.nodes());
@@ -63,7 +62,7 @@ async fn scan(
         .await?;
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(snapshot_replicas(&mut view, &unsteady).await?);
-    if !events.is_empty() && load::feature_version(view.rows()).await? >= SLOW_REPLICAS {
+    if !events.is_empty() && cluster::feature_version(view.rows()).await? >= SLOW_REPLICAS {
         actions.extend(events);
     }
     actions.extend(replace_slow(&mut view, slow, &rows, cluster.policy, now).await?);
@@ -93,7 +92,7 @@ pub(super) async fn snapshot_replicas(
 ) -> Result<Vec<Action>, ClusterError> {
     let uneven = snapshot::snapshots(view.rows(), SnapshotFilter::Misplaced(volumes)).await?;
     let affected: BTreeSet<_> = uneven.iter().map(|one| one.volume).collect();
-    let volumes = load::volumes(view.rows(), &ids(affected)).await?;
+    let volumes = volume::volumes(view.rows(), &ids(affected)).await?;
     let mut actions = Vec::new();
     for action in snapshots::reconcile_replicas(&uneven, &volumes, &view.observations) {
         // A restore may still need the snapshot replica.

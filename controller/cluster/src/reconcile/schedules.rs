@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sqlx::SqliteConnection;
-use stor_catalogue::command::{PruneSnapshots, RunBatch, StartScheduleRun};
-use stor_catalogue::schedule::{self, Schedule};
+use stor_catalogue::schedule::{self, PruneSnapshots, RunBatch, Schedule, StartScheduleRun};
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
-use stor_catalogue::{Action, load};
+use stor_catalogue::{Action, recovery};
 use stor_decisions::schedule::{due_run, expired, yields_to_previous_run};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
@@ -56,7 +55,7 @@ impl Task for Schedules {
 /// Returns the commands for one pass at the time `now`.
 pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx::Result<Vec<Action>> {
     let schedules = schedule::schedules(conn).await?;
-    if schedules.is_empty() || load::must_retain(conn).await? {
+    if schedules.is_empty() || recovery::must_retain(conn).await? {
         return Ok(Vec::new());
     }
     let mut actions = Vec::new();

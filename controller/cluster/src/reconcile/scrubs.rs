@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sqlx::SqliteConnection;
-use stor_catalogue::Action;
 use stor_catalogue::checksums::ChecksumPhase;
-use stor_catalogue::command::{EndScrub, StartScrub};
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row::{Class, Volume, VolumePhase};
-use stor_catalogue::scrub::Scrub;
+use stor_catalogue::class::{self, Class};
+use stor_catalogue::scrub::{EndScrub, Scrub, StartScrub};
+use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
+use stor_catalogue::{Action, node};
 use stor_decisions::observed::Observations;
 use stor_decisions::policy::Policy;
 use stor_replication::volume_row::SyncState;
@@ -67,13 +66,13 @@ pub(crate) async fn reconcile(
     policy: Policy,
     now: Timestamp,
 ) -> sqlx::Result<Vec<Action>> {
-    let classes = load::classes_page(conn, "", u64::from(u32::MAX)).await?;
+    let classes = class::classes_page(conn, "", u64::from(u32::MAX)).await?;
     let classes = classes
         .into_iter()
         .map(|class| (class.spec.name.clone(), class))
         .collect();
-    let mut volumes = load::volumes_matching(conn, VolumeFilter::ScrubRunning).await?;
-    let all_nodes = load::nodes(conn).await?;
+    let mut volumes = volume::volumes_matching(conn, VolumeFilter::ScrubRunning).await?;
+    let all_nodes = node::nodes(conn).await?;
     let offline = all_nodes
         .iter()
         .map(|node| node.name.as_str())
@@ -83,13 +82,13 @@ pub(crate) async fn reconcile(
         .filter(|volume| can_scrub(volume, observed))
         .flat_map(nodes);
     let excluded: Vec<&str> = offline.chain(busy).collect();
-    let due = load::scrub_candidates(conn, &now.to_string(), policy.scrub_days, &excluded).await?;
+    let due = volume::scrub_candidates(conn, &now.to_string(), policy.scrub_days, &excluded).await?;
     let mut actions = decide(&volumes, &classes, observed, policy, now);
     for ids in due.chunks(BATCH_SIZE) {
         if actions.len() >= MAX_SCRUBS_PER_PASS {
             break;
         }
-        volumes.extend(load::volumes(conn, ids).await?);
+        volumes.extend(volume::volumes(conn, ids).await?);
         actions = decide(&volumes, &classes, observed, policy, now);
         let starts = |name: &String| {
             actions.iter().any(

@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{EndScrub, StartScrub, StoredClassSpec};
-use stor_catalogue::row::{Class, Volume};
-use stor_catalogue::scrub::{Scrub, ScrubPhase};
+use stor_catalogue::class::{Class, StoredClassSpec};
+use stor_catalogue::scrub::{EndScrub, Scrub, ScrubPhase, StartScrub};
+use stor_catalogue::volume::Volume;
 use stor_decisions::policy::Policy;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::SyncState;
@@ -104,7 +104,7 @@ fn scrub_is_due_month_after_creation_or_last_scrub() {
 #[test]
 fn class_overrides_scrub_interval() {
     let class = |days| Class {
-        ceiling: stor_catalogue::command::RateLimits::default(),
+        ceiling: stor_catalogue::volume::RateLimits::default(),
         spec: StoredClassSpec {
             name: "often".into(),
             replicas: 2,
@@ -115,7 +115,7 @@ fn class_overrides_scrub_interval() {
             affinity: None,
             scrub_days: days,
             sector_size: None,
-            timeouts: stor_catalogue::command::ClassTimeouts::default(),
+            timeouts: stor_catalogue::class::ClassTimeouts::default(),
             locality: false,
             checksums: None,
         },

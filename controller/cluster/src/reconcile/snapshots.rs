@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{
-    AdvanceFreeze, DropSnapshotReplica, FailSnapshots, RebuildSnapshotReplica, SnapshotReplicasObserved,
+use stor_catalogue::replica::ReplicaPhase;
+use stor_catalogue::snapshot::{
+    AdvanceFreeze, DropSnapshotReplica, FailSnapshots, RebuildSnapshotReplica, Snapshot, SnapshotPhase,
+    SnapshotReplica, SnapshotReplicaPhase, SnapshotReplicasObserved,
 };
-use stor_catalogue::row::{ReplicaPhase, Volume};
-use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::volume::Volume;
 use stor_decisions::freeze;
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::failure;

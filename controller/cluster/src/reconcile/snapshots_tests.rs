@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-use stor_catalogue::command::{
-    DropSnapshotReplica, FailSnapshots, FreezePhase, Purpose, RebuildSnapshotReplica,
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::replica::ReplicaLocation;
+use stor_catalogue::snapshot::{
+    DropSnapshotReplica, FailSnapshots, FreezePhase, RebuildSnapshotReplica, SnapshotReplica,
     SnapshotReplicasObserved,
 };
-use stor_catalogue::row::{Attachment, ReplicaLocation};
-use stor_catalogue::snapshot::SnapshotReplica;
 use stor_decisions::observed::NodeReport;
 use stor_proto::Features;
 use stor_proto::satellite::{EngineStatus, FreezeProgress, FreezeStatus, SnapshotReplicaStatus, Status};

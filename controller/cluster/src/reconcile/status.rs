@@ -2,9 +2,9 @@
 
 use futures_util::future::BoxFuture;
 use stor_api::objects::{Controller, ControllerRole, Status, Volume};
-use stor_catalogue::command::EvacuationMode;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::{backup, snapshot};
+use stor_catalogue::node::{self, EvacuationMode};
+use stor_catalogue::volume::{self, VolumeFilter};
+use stor_catalogue::{backup, cluster, pool, recovery, replica, snapshot};
 use stor_decisions::placement::evacuation;
 use stor_decisions::status;
 use stor_raft::MemberInfo;
@@ -20,20 +20,20 @@ pub fn summarize<'a>(
 ) -> BoxFuture<'a, Result<(Status, Vec<Volume>), OperationError>> {
     Box::pin(async move {
         let view = &mut triage.view;
-        let cluster_id = load::cluster_id(view.rows())
+        let cluster_id = cluster::cluster_id(view.rows())
             .await?
             .map(|id| id.to_string())
             .unwrap_or_default();
-        let nodes = load::nodes(view.rows()).await?;
-        let pools = load::pools(view.rows()).await?;
-        let timeline = load::timeline(view.rows()).await?;
+        let nodes = node::nodes(view.rows()).await?;
+        let pools = pool::pools(view.rows()).await?;
+        let timeline = recovery::timeline(view.rows()).await?;
         let rows = if timeline.as_ref().is_some_and(|timeline| timeline.in_recovery) {
             // During a recovery, every served replica without a row is reported as unknown.
-            load::volumes_matching(view.rows(), VolumeFilter::All).await?
+            volume::volumes_matching(view.rows(), VolumeFilter::All).await?
         } else {
-            load::volumes(view.rows(), &triage.notable).await?
+            volume::volumes(view.rows(), &triage.notable).await?
         };
-        let tombstones = load::tombstones(view.rows(), None).await?;
+        let tombstones = replica::tombstones(view.rows(), None).await?;
         let snapshots =
             snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
         let schedules = schedule::summaries(view).await?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::{AdvanceTarget, TargetStep};
-use stor_catalogue::{Action, load, target};
+use stor_catalogue::target::{self, AdvanceTarget, TargetStep};
+use stor_catalogue::{Action, class, node};
 use stor_decisions::target::{Decision, Facts, Failover};
 
 use super::{Pass, Task, Trigger};
@@ -51,7 +51,7 @@ impl Targets {
         if targets.is_empty() {
             return Ok(actions);
         }
-        let (nodes, observed) = (&load::nodes(view.rows()).await?, &view.observations.clone());
+        let (nodes, observed) = (&node::nodes(view.rows()).await?, &view.observations.clone());
         for (target, volume) in &targets {
             let key = (target.spec.name.clone(), target.created.clone());
             let mut failover = earlier.remove(&key).unwrap_or_default();
@@ -71,7 +71,7 @@ impl Targets {
                 Some(Decision::Step(step)) => step,
                 Some(Decision::Attach(node, reason)) => {
                     let class =
-                        load::class(view.rows(), volume.spec.class.as_deref().unwrap_or_default()).await?;
+                        class::class(view.rows(), volume.spec.class.as_deref().unwrap_or_default()).await?;
                     let preferred = class.and_then(|class| class.spec.transport);
                     let ublk_exhausted = observed
                         .node(&node.name)

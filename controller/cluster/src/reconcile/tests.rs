@@ -3,9 +3,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{Detach, NodeConnection, NodeKind, Purpose, ReplicasObserved};
-use stor_catalogue::load::PendingReplica;
-use stor_catalogue::row::{Attachment, FencedAttachment, Node, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::attachment::{Attachment, Detach, FencedAttachment, Purpose};
+use stor_catalogue::node::{Node, NodeConnection, NodeKind};
+use stor_catalogue::replica::{PendingReplica, ReplicaPhase, ReplicasObserved};
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_decisions::observed::{LOST_AFTER, NodeReport, OFFLINE_AFTER, Observations};
 use stor_proto::satellite::{
     EngineCounters, EngineState, EngineStatus, ReplicaState, ReplicaStatus, Status, SyncProgress,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_catalogue::command::EndTransfer;
-use stor_catalogue::{Action, load, transfer};
+use stor_catalogue::transfer::{self, EndTransfer};
+use stor_catalogue::{Action, recovery};
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
@@ -32,7 +32,7 @@ async fn expire(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
     let all = transfer::transfers(view.rows()).await?;
     cluster.leases.retain(|id| all.iter().any(|one| one.id == id));
     // A restored catalogue may list an import that was completed long ago.
-    let is_recovering = !all.is_empty() && load::must_retain(view.rows()).await?;
+    let is_recovering = !all.is_empty() && recovery::must_retain(view.rows()).await?;
     let mut actions = Vec::new();
     for id in all.iter().map(|one| one.id) {
         if is_recovering {

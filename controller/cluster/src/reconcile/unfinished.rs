@@ -9,12 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::Action;
-use stor_catalogue::ca;
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row::Node;
-use stor_catalogue::snapshot;
+use stor_catalogue::node::{self, Node};
+use stor_catalogue::volume::{self, VolumeFilter, unfinished};
+use stor_catalogue::{Action, ca, cluster, pool, replica, snapshot};
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::evacuation;
 use stor_decisions::policy::Timeouts;
@@ -73,10 +71,10 @@ async fn actions(
     rebuilds: &mut Rebuilds,
 ) -> Result<Vec<Action>, ClusterError> {
     let mut view = cluster.local_read_view().await?;
-    let moving = load::pending_replicas(view.rows()).await?;
-    let unready = load::pools_unready(view.rows()).await?;
-    let nodes = load::nodes(view.rows()).await?;
-    let unfinished = load::unfinished::unfinished(view.rows()).await?;
+    let moving = replica::pending_replicas(view.rows()).await?;
+    let unready = pool::pools_unready(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
+    let unfinished = unfinished::unfinished(view.rows()).await?;
     let mut detaching = unfinished.detaching;
     let mut needing_engine = unfinished.needs_resync;
     let pending_snapshots = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Pending).await?;
@@ -109,7 +107,7 @@ async fn actions(
         .iter()
         .filter(|one| one.phase != snapshot::SnapshotPhase::Ready);
     let snapshotted: BTreeSet<String> = snapshotted.map(|one| one.volume.to_string()).collect();
-    let snapshotted = load::volumes(view.rows(), &Vec::from_iter(snapshotted)).await?;
+    let snapshotted = volume::volumes(view.rows(), &Vec::from_iter(snapshotted)).await?;
     let mut resyncing = unfinished.maintenance;
     // No decision may be based on an unverified row.
     detaching.retain(|volume| !volume.unverified);
@@ -170,8 +168,8 @@ async fn actions(
     actions.extend(pending_changes::deferred_deletions(
         &unfinished.ready_for_deletion,
     ));
-    if load::feature_version(view.rows()).await? >= FAULT_RECOVERY {
-        let conditions = load::pool_failure::conditions(view.rows()).await?;
+    if cluster::feature_version(view.rows()).await? >= FAULT_RECOVERY {
+        let conditions = pool::conditions(view.rows()).await?;
         actions.extend(drain_and_rebuild::record_failures(&conditions, &observed));
     }
     let failures = failures(cluster, &mut view).await?;
@@ -190,14 +188,14 @@ async fn recovery_actions(
     nodes: &[Node],
     observed: &Observations,
 ) -> Result<Vec<Action>, ClusterError> {
-    if !load::must_retain(view.rows()).await? {
+    if !stor_catalogue::recovery::must_retain(view.rows()).await? {
         return Ok(Vec::new());
     }
-    let Some(timeline) = load::timeline(view.rows()).await? else {
+    let Some(timeline) = stor_catalogue::recovery::timeline(view.rows()).await? else {
         return Ok(Vec::new());
     };
-    let unverified = load::volumes_matching(view.rows(), VolumeFilter::Unverified).await?;
-    let known = load::volume_ids(view.rows()).await?;
+    let unverified = volume::volumes_matching(view.rows(), VolumeFilter::Unverified).await?;
+    let known = volume::volume_ids(view.rows()).await?;
     if timeline.in_recovery {
         let revoked = ca::revoked(view.rows()).await?;
         // Recover revocations first: nodes stop reporting them when the recovery is complete.

@@ -1,7 +1,6 @@
 //! The consequences of overdue operations.
 
-use stor_catalogue::load;
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::{self, Volume};
 use stor_decisions::verdict::is_rolled_back;
 use stor_decisions::wait_clock::Operation;
 
@@ -17,7 +16,7 @@ pub(super) async fn rolled_back(view: &mut ReadView) -> Result<Vec<Volume>, Clus
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let mut volumes = load::volumes(view.rows(), &ids).await?;
+    let mut volumes = volume::volumes(view.rows(), &ids).await?;
     volumes.retain(|volume| {
         let old = volume
             .row

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use stor_attach_token::{AttachToken, Claims, Scope, Seconds, Signer};
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::crc32c;

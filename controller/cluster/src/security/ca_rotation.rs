@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use stor_catalogue::ca::{self, CaRotation};
-use stor_catalogue::{Action, Rejected, load};
+use stor_catalogue::{Action, Rejected, node};
 use stor_decisions::status::ca_rotation::{PendingMember, Progress};
 use stor_host::log_limit::SharedLogLimiter;
 use stor_pki::{CaError, CertificateAuthority, Pin, TrustBundle, fingerprint};
@@ -408,7 +408,7 @@ pub fn progress<'a>(
                 pending.extend(pending_entry(known, format!("controller/{}", member.peer.name)));
             }
         }
-        let nodes = load::nodes(view.rows()).await?;
+        let nodes = node::nodes(view.rows()).await?;
         // A node that never joined has no certificate to update.
         let joined = ca::joined(view.rows()).await?;
         let nodes = nodes.iter().filter(|node| joined.contains(&node.name));

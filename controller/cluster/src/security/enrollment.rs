@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use stor_catalogue::command::{By, Join, RecoverEnrollment};
-use stor_catalogue::{Action, ca, load};
+use stor_catalogue::command::By;
+use stor_catalogue::enrollment::{self, Join, RecoverEnrollment};
+use stor_catalogue::{Action, ca, cluster, recovery};
 use stor_host::log_limit::SharedLogLimiter;
 use stor_pki::{Caller, CertificateAuthority, Identity, KeyId, PublicKey, Role, Secret, TrustBundle};
 use stor_proto::trust as proto;
@@ -92,9 +93,9 @@ async fn enrollment_status(
     key: &KeyId,
 ) -> Result<proto::EnrollmentStatus, ClusterError> {
     let (mut view, role) = (cluster.read_view().await?, Role::Node.as_str());
-    let current = load::identity_key(view.rows(), role, &request.name).await?;
+    let current = enrollment::identity_key(view.rows(), role, &request.name).await?;
     let is_revoked = ca::is_revoked(view.rows(), &key.0).await?;
-    let token = load::join_token(view.rows(), &request.token).await?;
+    let token = enrollment::join_token(view.rows(), &request.token).await?;
     let join = Action::Join(Join {
         token: request.token,
         secret: secret.hash(),
@@ -117,7 +118,7 @@ async fn enrollment_status(
         _ if is_valid => proto::KeyState::Unknown,
         _ => proto::KeyState::Unspecified,
     };
-    let id = load::cluster_id(view.rows()).await?.filter(|_| is_valid);
+    let id = cluster::cluster_id(view.rows()).await?.filter(|_| is_valid);
     Ok(proto::EnrollmentStatus {
         token_error,
         cluster: id.map(|id| id.to_string()).unwrap_or_default(),
@@ -273,8 +274,8 @@ pub(crate) async fn check_key(cluster: &Cluster, who: &Identity, key: &KeyId) ->
         .session_read_view()
         .await
         .map_err(|t| error_status(cluster, &t))?;
-    let known = load::identity_key(view.rows(), who.role.as_str(), &who.name).await;
-    let timeline = load::timeline(view.rows()).await;
+    let known = enrollment::identity_key(view.rows(), who.role.as_str(), &who.name).await;
+    let timeline = recovery::timeline(view.rows()).await;
     drop(view);
     let known = known.map_err(|error| error_status(cluster, &error.into()))?;
     let timeline = timeline.map_err(|error| error_status(cluster, &error.into()))?;

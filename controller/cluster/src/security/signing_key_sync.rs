@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_attach_token::PublicKey;
-use stor_catalogue::command::AddSigningKey;
-use stor_catalogue::row::TokenSigningKey;
-use stor_catalogue::{Action, load};
+use stor_catalogue::Action;
+use stor_catalogue::signing_key::{self, AddSigningKey, TokenSigningKey};
 use stor_pki::{Caller, Role};
 use stor_proto::peer::keys_client::KeysClient;
 use stor_proto::peer::keys_server::{Keys, KeysServer};
@@ -86,7 +85,7 @@ type LastFetched = std::collections::BTreeMap<u64, Instant>;
 
 async fn sync_keys(cluster: &Arc<Cluster>, last_fetched: &mut LastFetched) -> Result<(), ClusterError> {
     let mut view = cluster.local_read_view().await?;
-    let known = load::signing_keys(view.rows()).await?;
+    let known = signing_key::signing_keys(view.rows()).await?;
     drop(view);
     let (members, me) = (cluster.raft.members(), cluster.raft.me().id);
     last_fetched.retain(|id, _| members.iter().any(|member| member.peer.id == *id));

@@ -10,9 +10,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::{NodeReported, ReportedNodeInfo};
 use stor_catalogue::feature_version::NODE_EXPIRY;
-use stor_catalogue::{Action, Kind, Object, Rejected, load, row};
+use stor_catalogue::node::{self, Node, NodeReported, ReportedNodeInfo};
+use stor_catalogue::{Action, Kind, Object, Rejected, cluster};
 use stor_decisions::observed::LOST_AFTER;
 use stor_decisions::observed::duplicates::Machine;
 use stor_pki::{Identity, KeyId};
@@ -44,7 +44,7 @@ pub(super) async fn admit<'a>(
     hello: &'a Hello,
     peer: &Peer,
     out: &Outgoing,
-) -> Result<(row::Node, Claim<'a>), Status> {
+) -> Result<(Node, Claim<'a>), Status> {
     let node = hello.node.as_str();
     let permit = tokio::select! {
         permit = cluster.sessions.admissions.0.acquire() => permit,
@@ -98,12 +98,12 @@ pub(super) async fn admit<'a>(
 }
 
 /// The node's row, and how long the node has been silent.
-async fn registered(cluster: &Cluster, node: &str) -> Result<(row::Node, Duration), Status> {
+async fn registered(cluster: &Cluster, node: &str) -> Result<(Node, Duration), Status> {
     let mut view = cluster
         .session_read_view()
         .await
         .map_err(|t| error_status(cluster, &t))?;
-    let row = load::node(view.rows(), node).await;
+    let row = node::node(view.rows(), node).await;
     let row = row
         .map_err(|e| error_status(cluster, &e.into()))?
         .ok_or_else(|| {
@@ -118,7 +118,7 @@ async fn supports_node_expiry(cluster: &Cluster) -> Result<bool, Status> {
         .local_read_view()
         .await
         .map_err(|e| error_status(cluster, &e))?;
-    let version = load::feature_version(view.rows()).await;
+    let version = cluster::feature_version(view.rows()).await;
     Ok(version.map_err(|e| error_status(cluster, &e.into()))? >= NODE_EXPIRY)
 }
 
@@ -139,7 +139,7 @@ fn reject_duplicate(cluster: &Cluster, node: &str, machine: &Machine) -> Status 
 
 /// How long the recorded machine must have been silent before a new machine replaces it. The delay gives the
 /// recorded machine time to dial a new leader or to recover from a short outage.
-fn takeover_delay(row: &row::Node, registration: &ReportedNodeInfo) -> Duration {
+fn takeover_delay(row: &Node, registration: &ReportedNodeInfo) -> Duration {
     let Some(boot_id) = &row.boot_id else {
         return Duration::ZERO;
     };
@@ -160,7 +160,7 @@ fn takeover_delay(row: &row::Node, registration: &ReportedNodeInfo) -> Duration 
 }
 
 /// Writes the satellite's registration data to the catalogue if it has changed.
-async fn record(cluster: &Cluster, row: &row::Node, registration: ReportedNodeInfo) -> Result<(), Status> {
+async fn record(cluster: &Cluster, row: &Node, registration: ReportedNodeInfo) -> Result<(), Status> {
     let same = row.data_address == registration.data_address
         && row.version.as_ref() == Some(&registration.version)
         && row.boot_id.as_ref() == Some(&registration.boot_id)

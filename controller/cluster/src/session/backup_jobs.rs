@@ -3,7 +3,7 @@
 
 use sqlx::SqliteConnection;
 use stor_backup::job::{Assignment, Task};
-use stor_catalogue::{backup, snapshot};
+use stor_catalogue::{backup, remote, snapshot};
 use stor_proto::Features;
 use stor_proto::satellite::{BackupJobs, BackupSources};
 use stor_replication::ids::SnapshotId;
@@ -23,7 +23,7 @@ pub(super) async fn load(
     let (mut jobs, mut sources) = (Vec::new(), Vec::new());
     for job in backup::jobs_on(conn, node, MAX_RESTORES_PER_NODE).await? {
         // A remote cannot be deleted while it has unfinished jobs.
-        let remote = backup::remote(conn, &job.remote)
+        let remote = remote::remote(conn, &job.remote)
             .await?
             .ok_or(sqlx::Error::RowNotFound)?;
         // The remote has changed since the assignment, and this satellite would bypass its proxy.

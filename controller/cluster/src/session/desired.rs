@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::SqliteConnection;
 use stor_api::name::TransportKind;
-use stor_catalogue::backup;
-use stor_catalogue::command::Purpose;
-use stor_catalogue::load::peers::data_addresses;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::node::{self, data_addresses};
+use stor_catalogue::pool::{self, NodePool};
+use stor_catalogue::replica::{self, ReplicaPhase, Tombstone};
 use stor_catalogue::scrub::Scrub;
+use stor_catalogue::signing_key::{self, TokenSigningKey};
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
+use stor_catalogue::{backup, cluster, recovery};
 use stor_decisions::{drbd_device, freeze};
 use stor_proto::satellite as proto;
 use stor_replication::volume_row::{SyncState, VolumeRow};
@@ -49,17 +51,17 @@ pub(super) async fn load_volumes(
     issuer: Issuer<'_>,
     scope: Option<BTreeSet<String>>,
 ) -> Result<Option<Loaded>, sqlx::Error> {
-    let Some(row) = load::node(conn, node).await? else {
+    let Some(row) = node::node(conn, node).await? else {
         return Ok(None);
     };
-    let pools = load::pools_on(conn, node).await?;
-    let tombstones = load::tombstones(conn, Some(node)).await?;
+    let pools = pool::pools_on(conn, node).await?;
+    let tombstones = replica::tombstones(conn, Some(node)).await?;
     let mut volatile: BTreeSet<_> = tombstones.iter().map(|one| one.volume.to_string()).collect();
     let scope: Option<Vec<_>> = scope.map(|scope| scope.union(&volatile).cloned().collect());
     let (mut volumes, snapshots) = match &scope {
-        Some(ids) => (load::volumes(conn, ids).await?, SnapshotFilter::Volumes(ids)),
+        Some(ids) => (volume::volumes(conn, ids).await?, SnapshotFilter::Volumes(ids)),
         None => (
-            load::volumes_matching(conn, VolumeFilter::Node(node)).await?,
+            volume::volumes_matching(conn, VolumeFilter::Node(node)).await?,
             SnapshotFilter::Node(node),
         ),
     };
@@ -70,7 +72,7 @@ pub(super) async fn load_volumes(
         for volume in &volumes {
             others.remove(&volume.row.volume);
         }
-        volumes.extend(load::volumes(conn, &crate::cluster::ids(others)).await?);
+        volumes.extend(volume::volumes(conn, &crate::cluster::ids(others)).await?);
     }
     let peers = peers(node, &volumes, &snapshots);
     let addresses = data_addresses(conn, &peers).await?;
@@ -99,13 +101,13 @@ pub(super) async fn load_volumes(
         .iter()
         .filter(|one| one.create || one.awaits_data);
     volatile.extend(new.map(|one| one.volume_id.clone()));
-    desired.keys = load::signing_keys(conn).await?.iter().map(key).collect();
-    let timeline = load::timeline(conn).await?;
+    desired.keys = signing_key::signing_keys(conn).await?.iter().map(key).collect();
+    let timeline = recovery::timeline(conn).await?;
     desired.timeline = timeline
         .map(|timeline| timeline.id.to_string())
         .unwrap_or_default();
-    desired.keep = load::must_retain(conn).await?;
-    desired.cluster = load::cluster_id(conn)
+    desired.keep = recovery::must_retain(conn).await?;
+    desired.cluster = cluster::cluster_id(conn)
         .await?
         .map(|id| id.to_string())
         .unwrap_or_default();

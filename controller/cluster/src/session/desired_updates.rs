@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use sqlx::SqliteConnection;
-use stor_catalogue::load::peers::data_addresses;
+use stor_catalogue::node::data_addresses;
 use stor_proto::Features;
 use stor_proto::delta::DesiredTracker;
 use stor_proto::satellite::Desired;

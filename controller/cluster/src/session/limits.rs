@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use stor_catalogue::load;
+use stor_catalogue::node;
 use stor_pki::Caller;
 use stor_proto::satellite::satellites_server::SatellitesServer;
 use stor_proto::{MAX_SESSION_MESSAGE_BYTES, MAX_TENANT_MESSAGE_BYTES};
@@ -53,7 +53,7 @@ async fn is_cluster_node(cluster: &Cluster, caller: Option<&Caller>) -> bool {
     let Ok(mut view) = cluster.local_read_view().await else {
         return false;
     };
-    let row = load::node(view.rows(), &who.name).await;
+    let row = node::node(view.rows(), &who.name).await;
     row.is_ok_and(|row| row.is_some_and(|row| row.tenant.is_none()))
 }
 

@@ -50,8 +50,7 @@ use self::admission::Peer;
 use self::publisher::Publisher;
 use self::status::StatusReceiver;
 use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader};
-use stor_catalogue::load;
-use stor_catalogue::row::Timeline;
+use stor_catalogue::recovery::{self, Timeline};
 use stor_host::log_limit::SharedLogLimiter;
 
 /// Version of the session protocol.
@@ -202,7 +201,7 @@ async fn load_timeline(cluster: &Cluster) -> Result<Timeline, Status> {
         .local_read_view()
         .await
         .map_err(|t| error_status(cluster, &t))?;
-    load::timeline(view.rows())
+    recovery::timeline(view.rows())
         .await
         .map_err(|e| error_status(cluster, &e.into()))?
         .ok_or_else(|| Status::unavailable("the cluster is still being initialized"))

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlx::SqliteConnection;
-use stor_catalogue::load;
+use stor_catalogue::node;
+use stor_catalogue::volume::changes;
 use stor_decisions::observed::HEARTBEAT;
 
 use crate::cluster::{Cluster, ClusterError, DesiredChanges};
@@ -54,12 +55,12 @@ impl Cursor {
         conn: &mut SqliteConnection,
         has_sessions: impl FnOnce() -> bool,
     ) -> Result<BTreeMap<String, DesiredChanges>, sqlx::Error> {
-        let touched = load::desired_since(conn, self.index).await?;
+        let touched = node::desired_since(conn, self.index).await?;
         let index = touched.iter().map(|(_, index)| *index).fold(self.index, u64::max);
         // The first query has fixed the transaction's state. A session that opens later loads a newer one.
         let has_sessions = has_sessions();
         let logged = if has_sessions {
-            load::changes::since(conn, self.position).await?
+            changes::since(conn, self.position).await?
         } else {
             None
         };
@@ -67,10 +68,10 @@ impl Cursor {
         let all = logged.is_none();
         let (ids, position): (Vec<_>, _) = match logged {
             Some((ids, position)) => (ids.iter().map(ToString::to_string).collect(), position),
-            None => (Vec::new(), load::changes::position(conn).await?),
+            None => (Vec::new(), changes::position(conn).await?),
         };
         let mut nodes = BTreeMap::<String, DesiredChanges>::new();
-        for (node, volume) in load::peers::nodes_of_volumes(conn, &ids).await? {
+        for (node, volume) in node::nodes_of_volumes(conn, &ids).await? {
             nodes.entry(node).or_default().volumes.insert(volume);
         }
         let is_targeted = touched.len() <= MAX_URGENT_NODES;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use sqlx::SqliteConnection;
-use stor_catalogue::load::peers::data_addresses;
+use stor_catalogue::node::data_addresses;
 use stor_catalogue::snapshot::Snapshot;
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::readers;

@@ -1,8 +1,8 @@
 //! The targets in a node's desired state. Only a target's gateway receives its secrets.
 
 use sqlx::SqliteConnection;
-use stor_catalogue::row::Volume;
 use stor_catalogue::target::{self, Target, TargetPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite as proto;
 
 /// Adds the targets of `volumes` to the engines of `desired`.

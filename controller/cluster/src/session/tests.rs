@@ -1,7 +1,9 @@
 use std::collections::BTreeMap;
 
-use stor_catalogue::command::{PoolKind, Purpose};
-use stor_catalogue::row::{Attachment, NodePool, ReplicaLocation, ReplicaPhase, Volume};
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::pool::{NodePool, PoolKind};
+use stor_catalogue::replica::{ReplicaLocation, ReplicaPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{self as proto, change_view};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, EjectReason, Rejection, ReplicaEntry, SyncState, VolumeRow};

@@ -1,7 +1,9 @@
 //! Handling of satellite requests, mainly view changes of volumes.
 
-use stor_catalogue::command::{ChangeView, MarkInitialized};
-use stor_catalogue::{Action, Outcome, Rejected, is_newer_view, load};
+use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::replica::ChangeView;
+use stor_catalogue::volume::{self, MarkInitialized};
+use stor_catalogue::{Action, Outcome, Rejected, node};
 use stor_proto::satellite::{self as proto, reply, request};
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, VolumeRow};
@@ -140,18 +142,18 @@ async fn contents_of(
 /// Whether the node may access the volume. A tenant's node sees only that tenant's volumes.
 async fn may_access(cluster: &Cluster, node: &str, id: VolumeId) -> Result<bool, RequestError> {
     let mut view = cluster.local_read_view().await?;
-    let row = load::node(view.rows(), node).await?;
+    let row = node::node(view.rows(), node).await?;
     let Some(tenant) = row.and_then(|row| row.tenant) else {
         return Ok(true);
     };
-    let volume = load::volume(view.rows(), id).await?;
+    let volume = volume::volume(view.rows(), id).await?;
     Ok(volume.is_some_and(|volume| volume.spec.tenant == Some(tenant)))
 }
 
 /// Returns an error message if a replica has stored a newer view than the catalogue.
 async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>, RequestError> {
     let mut view = cluster.session_read_view().await?;
-    let Some(volume) = load::volume(view.rows(), id).await? else {
+    let Some(volume) = volume::volume(view.rows(), id).await? else {
         return Ok(None);
     };
     Ok(view.observations.ahead_of(&volume.row).map(|(holder, stored)| {
@@ -165,7 +167,7 @@ async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>,
 
 async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::Kind, RequestError> {
     let mut view = cluster.session_read_view().await?;
-    Ok(match load::volume(view.rows(), id).await? {
+    Ok(match volume::volume(view.rows(), id).await? {
         Some(volume) if volume.unverified => {
             let message = format!(
                 "the catalogue may be older than the data of volume {}",
@@ -191,7 +193,7 @@ async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::
 async fn encode_row(cluster: &Cluster, node: &str, row: VolumeRow) -> Result<proto::Volume, RequestError> {
     let mut view = cluster.local_read_view().await?;
     let addresses = desired::addresses(view.rows(), &row).await?;
-    let volume = load::volume(view.rows(), row.volume).await?;
+    let volume = volume::volume(view.rows(), row.volume).await?;
     let name = volume.as_ref().map_or("", |volume| volume.name.as_str());
     let mut response = wire::volume(&row, name, &addresses);
     if let Some(volume) = &volume {

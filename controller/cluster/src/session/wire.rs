@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use stor_catalogue::command::{Probe, ReportedNodeInfo};
-use stor_catalogue::load::eject_reason;
+use stor_catalogue::node::{Probe, ReportedNodeInfo};
+use stor_catalogue::volume::eject_reason;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, View, VolumeId};
 use stor_replication::scrub::{Finding, ScrubEnd, ScrubReport};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_catalogue::checksums::ChecksumPhase;
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::{NodeReport, Observations, SatelliteSoftware};
 use stor_proto::Features;
 use stor_proto::satellite::{

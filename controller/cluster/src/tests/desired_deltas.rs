@@ -121,7 +121,7 @@ async fn deltas_follow_the_catalogue_and_name_only_changed_volumes() {
 
 #[tokio::test]
 async fn snapshot_goes_to_a_stopping_engine_only_if_a_user_can_keep_it_running() {
-    use stor_catalogue::command::{Attach, Detach, Purpose};
+    use stor_catalogue::attachment::{Attach, Detach, Purpose};
     for purpose in [Purpose::User, Purpose::Maintenance] {
         let mut c = with_volume().await;
         let attach = Attach {

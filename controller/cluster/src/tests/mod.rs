@@ -24,9 +24,8 @@ mod volume_index;
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::command::*;
-use stor_catalogue::row::VolumePhase;
-use stor_catalogue::{Outcome, Rejected, load};
+use stor_catalogue::volume::VolumePhase;
+use stor_catalogue::{Outcome, Rejected};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId};
 use stor_replication::volume_row::{Change, EjectReason};
 

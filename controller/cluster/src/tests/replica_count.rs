@@ -1,6 +1,6 @@
 //! Tests of the replicas that a change of the replica count adds and removes.
 
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_decisions::placement::{Node, Step, add_planned_replica, plan_replica_count};
 use stor_decisions::verdict::Verdict;
 use stor_replication::volume_row::SyncState;

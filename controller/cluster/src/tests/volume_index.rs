@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sqlx::{Connection, Executor, SqliteConnection};
-use stor_catalogue::load::VolumeFilter;
-use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter};
+use stor_catalogue::volume::{Volume, VolumeFilter};
 use stor_decisions::observed::{NodeReport, Observations};
 use stor_decisions::policy::Policy;
 use stor_decisions::status;

@@ -1,6 +1,6 @@
 //! What connected nodes report about failed pools and replicas.
 
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{PoolStatus, ReplicaState};
 use stor_replication::ids::{ReplicaId, VolumeId};
 

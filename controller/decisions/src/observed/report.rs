@@ -5,7 +5,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::row;
+use stor_catalogue::pool::Pool;
 use stor_pki::RevokedKeys;
 use stor_proto::Features;
 use stor_proto::delta::Counters as _;
@@ -242,7 +242,7 @@ impl NodeReport {
 
     /// The node's report for a pool. Until the pool has been ready once, a report for another revision is
     /// ignored: it may describe a pool of the same name that was just deleted.
-    pub fn pool(&self, row: &row::Pool) -> Option<&PoolStatus> {
+    pub fn pool(&self, row: &Pool) -> Option<&PoolStatus> {
         let report = self.pools.get(&row.spec.name)?;
         (row.ready || report.revision == row.revision).then_some(report)
     }

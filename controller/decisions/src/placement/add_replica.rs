@@ -1,8 +1,8 @@
 //! Placement of an additional replica. The rules for a new volume apply, plus the constraints that follow
 //! from the existing replicas.
 
-use stor_catalogue::command::{self, StoredClassSpec};
-use stor_catalogue::row::Volume;
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::volume::{self, Volume};
 use stor_replication::ids::ReplicaId;
 
 use super::{Node, Placement, PlacementSpec, Rejection, place};
@@ -112,12 +112,12 @@ fn affinity_conflict(
 }
 
 /// Converts the placement of a single replica to the form that a command carries.
-pub fn single_placement(placement: Placement) -> Option<command::Placement> {
+pub fn single_placement(placement: Placement) -> Option<volume::Placement> {
     placement
         .locations
         .into_iter()
         .next()
-        .map(command::Placement::from)
+        .map(volume::Placement::from)
 }
 
 /// Accounts for a planned replica in `nodes`, so that later placements see less available capacity.

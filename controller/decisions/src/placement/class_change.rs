@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::command::{Placement, StoredClassSpec};
-use stor_catalogue::row::{ReplicaLocation, ReplicaPhase, Volume};
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::replica::{ReplicaLocation, ReplicaPhase};
+use stor_catalogue::volume::{Placement, Volume};
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState};
 

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{EvacuationMode, NodeKind, PlaceReplica, RemoveReplica, StoredClassSpec};
-use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::node::{EvacuationMode, Node, NodeKind};
+use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaPhase};
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MAX_REPLICAS, ReplicaEntry, SyncState};
 

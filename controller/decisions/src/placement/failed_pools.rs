@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{EvacuationMode, NodeKind};
-use stor_catalogue::load::pool_failure::{LostReplica, PoolCondition};
-use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::node::{EvacuationMode, Node, NodeKind};
+use stor_catalogue::pool::{LostReplica, PoolCondition};
+use stor_catalogue::volume::Volume;
 use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::evacuation::is_overdue;

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{EvacuationMode, NodeKind, StoredClassSpec, StoredVolumeSpec};
-use stor_catalogue::row;
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::node::{self, EvacuationMode, NodeKind};
+use stor_catalogue::pool;
 use stor_catalogue::tenant::Tenant;
+use stor_catalogue::volume::StoredVolumeSpec;
 
 use super::shared_filesystem::with_shared_totals;
 use super::{Node, PlacementSpec, Pool, Report};
@@ -15,8 +17,8 @@ pub const DEFAULT_REPLICAS: u8 = 2;
 
 /// The nodes that are available for placement. Tenant nodes are left out, because they never hold replicas.
 pub fn nodes(
-    nodes: &[row::Node],
-    pools: &[row::Pool],
+    nodes: &[node::Node],
+    pools: &[pool::Pool],
     tenants: &[Tenant],
     observed: &Observations,
 ) -> Vec<Node> {
@@ -28,7 +30,7 @@ pub fn nodes(
             .or_default()
             .push(pool(row, tenants, observed));
     }
-    let one = |node: &row::Node| Node {
+    let one = |node: &node::Node| Node {
         name: node.name.clone(),
         diskless: node.kind == NodeKind::Diskless,
         online: observed.online(&node.name),
@@ -50,7 +52,7 @@ pub fn nodes(
         .collect()
 }
 
-fn pool(row: &row::Pool, tenants: &[Tenant], observed: &Observations) -> Pool {
+fn pool(row: &pool::Pool, tenants: &[Tenant], observed: &Observations) -> Pool {
     let closed =
         |tenant: &&Tenant| !tenant.spec.pools.is_empty() && !tenant.spec.pools.contains(&row.spec.name);
     let node_report = observed.node(&row.spec.node);

@@ -29,7 +29,7 @@ pub use replica_count::{plan_replica_count, staying_replicas};
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::size::format as bytes;
-use stor_catalogue::command;
+use stor_catalogue::volume;
 
 use ranking::{Candidate, choose, reason_not_chosen};
 
@@ -163,7 +163,7 @@ pub struct Location {
     pub provision_limit: u64,
 }
 
-impl From<Location> for command::Placement {
+impl From<Location> for volume::Placement {
     /// Converts a location to the form that a command carries.
     fn from(location: Location) -> Self {
         Self {

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::command::StoredClassSpec;
-use stor_catalogue::row::Volume;
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::volume::Volume;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{ReplicaEntry, SyncState};
 

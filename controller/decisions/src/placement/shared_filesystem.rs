@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::row;
+use stor_catalogue::pool::Pool;
 
 use crate::observed::Observations;
 
 /// Replaces the provisioned bytes of each pool with the total for its file system.
-pub(super) fn with_shared_totals(mut pools: Vec<row::Pool>, observed: &Observations) -> Vec<row::Pool> {
-    let filesystem = |pool: &row::Pool| {
+pub(super) fn with_shared_totals(mut pools: Vec<Pool>, observed: &Observations) -> Vec<Pool> {
+    let filesystem = |pool: &Pool| {
         let node_report = observed.last(&pool.spec.node)?;
         let report = node_report.pool(pool)?;
         (!report.filesystem.is_empty()).then_some(report.filesystem.as_str())
@@ -40,12 +40,12 @@ mod tests {
 
     use super::*;
     use crate::observed::NodeReport;
-    use stor_catalogue::command::{PoolKind, StoredPoolSpec};
+    use stor_catalogue::pool::{PoolKind, StoredPoolSpec};
 
     #[test]
     fn provisioned_bytes_count_in_every_pool_of_file_system() {
-        let pool = |node: &str, provisioned| row::Pool {
-            errors: stor_catalogue::checksums::PoolErrors::default(),
+        let pool = |node: &str, provisioned| Pool {
+            errors: stor_catalogue::pool::PoolErrors::default(),
             spec: StoredPoolSpec {
                 name: "sp01".into(),
                 node: node.into(),

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{ReplicaSlow, StoredClassSpec};
-use stor_catalogue::row::Volume;
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::replica::ReplicaSlow;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{FaultKind, ReplicaFault};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{ReplicaEntry, SyncState};

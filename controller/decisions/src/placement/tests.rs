@@ -1,4 +1,4 @@
-use stor_catalogue::command::{ClassTimeouts, StoredClassSpec};
+use stor_catalogue::class::{ClassTimeouts, StoredClassSpec};
 use stor_catalogue::snapshot::{SnapshotReplica, SnapshotReplicaPhase};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;

@@ -19,8 +19,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::name::TransportKind;
-use stor_catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose, VolumeFormat};
-use stor_catalogue::row::Volume;
+use stor_catalogue::attachment::Purpose;
+use stor_catalogue::recovery::{AdoptedOwner, AdoptedReplica, Adoption};
+use stor_catalogue::volume::{Volume, VolumeFormat};
 use stor_proto::satellite::{ReplicaState, Stored};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::MAX_REPLICAS;

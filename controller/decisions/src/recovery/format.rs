@@ -2,7 +2,7 @@
 
 use stor_api::name::TransportKind;
 use stor_api::objects::DEFAULT_SECTOR_SIZE;
-use stor_catalogue::command::VolumeFormat;
+use stor_catalogue::volume::VolumeFormat;
 
 use super::{AdoptionPlan, Findings};
 

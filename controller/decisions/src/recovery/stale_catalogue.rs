@@ -14,9 +14,10 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::NodeKind;
-use stor_catalogue::is_newer_view;
-use stor_catalogue::row::{Node, ReplicaPhase, Volume};
+use stor_catalogue::node::{Node, NodeKind};
+use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::replica::ReplicaPhase;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 

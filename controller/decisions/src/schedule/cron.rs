@@ -11,7 +11,7 @@ use croner::parser::{CronParser, Seconds, Year};
 use croner::{CivilDate, CivilDateTime, CivilTime, CronDateTime, Resolution, Weekday};
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
-use stor_catalogue::command::StoredScheduleSpec;
+use stor_catalogue::schedule::StoredScheduleSpec;
 use stor_input::text::printable;
 use thiserror::Error;
 

@@ -6,8 +6,7 @@ mod retention;
 mod zone;
 
 use jiff::{SignedDuration, Timestamp};
-use stor_catalogue::command::ScheduleRun;
-use stor_catalogue::schedule::Schedule;
+use stor_catalogue::schedule::{Schedule, ScheduleRun};
 
 pub use cron::{Cron, InvalidCron};
 pub use retention::expired;
@@ -92,7 +91,7 @@ pub fn yields_to_previous_run(schedule: &Schedule, now: Timestamp) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use stor_catalogue::command::{Retention, StoredScheduleSpec, Target};
+    use stor_catalogue::schedule::{Retention, StoredScheduleSpec, Target};
 
     use super::*;
     use crate::samples::at;

@@ -9,8 +9,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use stor_catalogue::command::{Retention, StoredScheduleSpec};
-use stor_catalogue::schedule::{Content, OwnedSnapshot};
+use stor_catalogue::schedule::{Content, OwnedSnapshot, Retention, StoredScheduleSpec};
 use stor_replication::ids::SnapshotId;
 
 /// Maps a date to the year and the number of its day, week or month.

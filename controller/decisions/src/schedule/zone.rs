@@ -2,7 +2,7 @@
 //! controllers must agree whatever their hosts have installed.
 
 use jiff::tz::TimeZone;
-use stor_catalogue::command::StoredScheduleSpec;
+use stor_catalogue::schedule::StoredScheduleSpec;
 use thiserror::Error;
 
 /// Maximum number of characters of an unknown name that an error repeats.

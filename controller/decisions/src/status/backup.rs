@@ -3,13 +3,14 @@
 use stor_api::objects::{Backup, BackupJob, BackupJobState, Check, Remote, Severity};
 use stor_backup::job::{Summary, Task};
 use stor_backup::{Credentials, Entry};
-use stor_catalogue::backup::{self as row, Damage, Job};
+use stor_catalogue::backup::{Damage, Job};
+use stor_catalogue::{backup as row, remote};
 
 use super::health::check;
 use crate::observed::Observations;
 
 /// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.
-pub fn remote(row: &row::Remote, tenant: Option<&str>) -> Remote {
+pub fn remote(row: &remote::Remote, tenant: Option<&str>) -> Remote {
     let settings = &row.spec.settings;
     let mut remote = Remote::default();
     remote.name.clone_from(&row.spec.name);

@@ -2,8 +2,9 @@
 
 use stor_api::objects::{Check, ChecksumState, ChecksumStatus, DamagedSnapshot, Severity};
 use stor_catalogue::checksums::{ChecksumPhase, MAX_LOST_SECTORS, format_sectors};
-use stor_catalogue::row::{Pool, Volume};
+use stor_catalogue::pool::Pool;
 use stor_catalogue::snapshot::Snapshot;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::ChecksumMode;
 
 use super::health::{StatusInputs, check};

@@ -1,9 +1,9 @@
 //! Status of engines: their builds, whether they can be changed, and the progress of a rollout.
 
 use stor_api::objects::{Engine, EngineIssue, EngineRollout, EngineRolloutState, VolumeState};
-use stor_catalogue::command::Purpose;
+use stor_catalogue::attachment::Purpose;
 use stor_catalogue::engine_rollout::{ChangeState, EngineChange, Rollout, RolloutPhase};
-use stor_catalogue::row;
+use stor_catalogue::volume::Volume;
 use stor_proto::Features;
 use stor_proto::satellite::{EngineState, EngineStatus};
 
@@ -14,7 +14,7 @@ use crate::observed::Observations;
 pub const MAX_NAMED_ENGINES: usize = 100;
 
 /// The nodes on which users have attached the volume and have not asked to detach it, in the order of their names.
-pub fn attached_nodes(row: &row::Volume) -> Vec<&str> {
+pub fn attached_nodes(row: &Volume) -> Vec<&str> {
     let primary = row.row.owner.as_ref().zip(row.attachment.as_ref());
     let all = primary.into_iter().chain(&row.secondaries);
     let in_use = all.filter(|(_, stored)| stored.purpose == Purpose::User && !stored.detaching);
@@ -34,7 +34,7 @@ pub struct Reported<'a> {
 
 impl<'a> Reported<'a> {
     /// Finds the report, or explains why there is none.
-    pub fn of(row: &row::Volume, node: &str, observed: &'a Observations) -> Result<Self, String> {
+    pub fn of(row: &Volume, node: &str, observed: &'a Observations) -> Result<Self, String> {
         let report = observed
             .node(node)
             .ok_or_else(|| format!("node {node} is not connected"))?;
@@ -58,7 +58,7 @@ impl<'a> Reported<'a> {
     }
 
     /// Explains why the volume is not fit for an upgrade of this engine, if it is not.
-    pub fn impairment(self, row: &row::Volume, observed: &Observations) -> Option<String> {
+    pub fn impairment(self, row: &Volume, observed: &Observations) -> Option<String> {
         let (state, _) = volume_health(row, &replicas(row, observed), observed);
         if state != VolumeState::Healthy {
             return Some(format!("the volume is {}", volume_state_name(state)));
@@ -69,7 +69,7 @@ impl<'a> Reported<'a> {
 }
 
 /// Builds the API objects for the engines of a volume.
-pub fn engines(row: &row::Volume, observed: &Observations) -> Vec<Engine> {
+pub fn engines(row: &Volume, observed: &Observations) -> Vec<Engine> {
     let engine = |node: &str| {
         let mut engine = Engine::default();
         (engine.volume, engine.node) = (row.name.clone(), node.to_owned());

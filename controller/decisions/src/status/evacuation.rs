@@ -1,8 +1,7 @@
 //! Health checks for blocked evacuations and rebuilds.
 
 use stor_api::objects::{Check, Severity};
-use stor_catalogue::command::EvacuationMode;
-use stor_catalogue::row::Node;
+use stor_catalogue::node::{EvacuationMode, Node};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
 use stor_proto::satellite::SnapshotReplicaState;
 

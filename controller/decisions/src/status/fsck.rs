@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 
 use stor_api::objects::{Check, Severity};
 use stor_api::size;
-use stor_catalogue::is_newer_view;
-use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::node::Node;
+use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotReplicaState};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 

@@ -8,8 +8,9 @@ use stor_api::objects::{
 };
 use stor_api::objects::{EngineRollout, Node, Replica, Schedule, Tombstone, TombstoneState, Volume};
 use stor_api::size;
-use stor_catalogue::row;
+use stor_catalogue::recovery::Timeline;
 use stor_catalogue::snapshot::Snapshot;
+use stor_catalogue::{node, pool, volume};
 use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::FaultKind;
 use stor_replication::ids::ReplicaId;
@@ -43,9 +44,9 @@ pub struct StatusInputs<'a> {
     /// All pools of all nodes, as API objects.
     pub pools: &'a [Pool],
     /// The catalogue rows of all pools.
-    pub pool_rows: &'a [row::Pool],
+    pub pool_rows: &'a [pool::Pool],
     /// The catalogue rows of the volumes that may need attention.
-    pub rows: &'a [row::Volume],
+    pub rows: &'a [volume::Volume],
     /// The number of other volumes. They are healthy and have no work in progress.
     pub quiet_volumes: u64,
     /// The API objects for `rows`, in the same order.
@@ -65,11 +66,11 @@ pub struct StatusInputs<'a> {
     /// The latest satellite reports.
     pub observed: &'a Observations,
     /// The catalogue rows of all nodes.
-    pub node_rows: &'a [row::Node],
+    pub node_rows: &'a [node::Node],
     /// The evacuation plan for replicas that must move.
     pub evacuation: &'a [Step],
     /// The catalogue's timeline.
-    pub timeline: Option<row::Timeline>,
+    pub timeline: Option<Timeline>,
     /// The progress of the CA rotation.
     pub ca_rotation: Option<&'a Progress>,
     /// The current or last engine upgrade or rollback.
@@ -370,7 +371,7 @@ fn in_sync_nodes(volume: &Volume) -> String {
 }
 
 /// The remedy for a degraded volume, based on the state of each replica.
-fn degraded_remedy(row: &row::Volume, volume: &Volume, observed: &Observations) -> String {
+fn degraded_remedy(row: &volume::Volume, volume: &Volume, observed: &Observations) -> String {
     let ran_out_of_space = |replica: &Replica| {
         let member = row.row.replicas.get(&ReplicaId(replica.id));
         member.is_some_and(|member| {
@@ -416,7 +417,7 @@ fn free_space_remedy(replica: &Replica) -> String {
 }
 
 /// The remedy for a suspended volume, based on the faults that its engine reports for the in-sync replicas.
-fn suspended_remedy(row: &row::Volume, volume: &Volume, observed: &Observations) -> String {
+fn suspended_remedy(row: &volume::Volume, volume: &Volume, observed: &Observations) -> String {
     let faults = engine(row, observed).map_or(&[][..], |engine| &engine.faults);
     let (mut remedies, mut offline) = (Vec::new(), false);
     for replica in volume.replicas.iter().filter(|replica| replica.in_sync) {
@@ -440,7 +441,7 @@ fn suspended_remedy(row: &row::Volume, volume: &Volume, observed: &Observations)
 }
 
 /// The remedy for a replica that its node cannot use.
-fn failed_replica_remedy(row: &row::Volume, replica: &Replica, observed: &Observations) -> String {
+fn failed_replica_remedy(row: &volume::Volume, replica: &Replica, observed: &Observations) -> String {
     let id = ReplicaId(replica.id);
     let report = observed.replica(&replica.node, row.row.volume, id);
     if report.is_some_and(|report| report.unrecoverable) {
@@ -461,7 +462,7 @@ fn failed_replica_remedy(row: &row::Volume, replica: &Replica, observed: &Observ
     )
 }
 
-pub(super) fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
+pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let object = format!("volume/{}", volume.name);

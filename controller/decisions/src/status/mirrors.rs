@@ -3,10 +3,10 @@
 use jiff::{SignedDuration, Timestamp};
 use stor_api::objects::{Check, Mirror, MirrorState, Severity};
 use stor_backup::lineage::Marker;
-use stor_catalogue::backup::Remote;
 use stor_catalogue::mirror as row;
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::Schedule;
+use stor_catalogue::volume::{Volume, VolumePhase};
 
 use super::health::check;
 use crate::observed::Observations;

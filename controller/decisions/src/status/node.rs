@@ -7,14 +7,16 @@ use stor_api::objects::{
     ClassDetails, ClassSpec, Disk, Event, Locality, Mount, Node, NodeDetails, NodeKind, NodeLeaving,
     NodeState, Orphan, Pool, PoolState, Severity, Transport,
 };
-use stor_catalogue::{command, row};
+use stor_catalogue::class::Class;
+use stor_catalogue::node::{self, EvacuationMode};
+use stor_catalogue::{event, pool};
 use stor_proto::satellite as proto;
 
 use crate::observed::Observations;
 use crate::placement::provision_limit;
 
 /// Builds the API object for a node.
-pub fn node(row: &row::Node, observed: &Observations) -> Node {
+pub fn node(row: &node::Node, observed: &Observations) -> Node {
     let state = if observed.online(&row.name) {
         NodeState::Online
     } else if row.version.is_none() {
@@ -26,13 +28,13 @@ pub fn node(row: &row::Node, observed: &Observations) -> Node {
         name: row.name.clone(),
         address: row.address.clone(),
         kind: match row.kind {
-            command::NodeKind::Storage => NodeKind::Storage,
-            command::NodeKind::Diskless => NodeKind::Diskless,
+            node::NodeKind::Storage => NodeKind::Storage,
+            node::NodeKind::Diskless => NodeKind::Diskless,
         },
         state,
         leaving: row.evacuation.map(|leaving| match leaving {
-            command::EvacuationMode::Drain => NodeLeaving::Drain,
-            command::EvacuationMode::Lost => NodeLeaving::Lost,
+            EvacuationMode::Drain => NodeLeaving::Drain,
+            EvacuationMode::Lost => NodeLeaving::Lost,
         }),
         properties: row.properties.clone(),
         tenant: row.tenant.clone(),
@@ -55,7 +57,7 @@ pub fn node(row: &row::Node, observed: &Observations) -> Node {
 }
 
 /// Builds the API object for a node, with all its fields.
-pub fn node_details(row: &row::Node, observed: &Observations) -> NodeDetails {
+pub fn node_details(row: &node::Node, observed: &Observations) -> NodeDetails {
     let mut details = NodeDetails::from(node(row, observed));
     details.cordoned = row.cordoned;
     details
@@ -63,7 +65,7 @@ pub fn node_details(row: &row::Node, observed: &Observations) -> NodeDetails {
 
 /// Builds the API object for a pool on one node.
 #[expect(clippy::cast_precision_loss, reason = "limits are far below 2^52 thousandths")]
-pub fn pool(row: &row::Pool, observed: &Observations) -> Pool {
+pub fn pool(row: &pool::Pool, observed: &Observations) -> Pool {
     let last_report = observed
         .last(&row.spec.node)
         .and_then(|last_report| last_report.pool(row));
@@ -111,7 +113,7 @@ pub fn pool(row: &row::Pool, observed: &Observations) -> Pool {
 }
 
 /// Builds the API object for a class.
-pub fn class(row: &row::Class) -> ClassDetails {
+pub fn class(row: &Class) -> ClassDetails {
     let spec = &row.spec;
     let mut class = ClassDetails::default();
     class.spec = ClassSpec {
@@ -209,7 +211,7 @@ pub fn orphans(observed: &Observations, node: Option<&str>) -> Vec<Orphan> {
 }
 
 /// Builds the API object for an event.
-pub fn event(row: &row::Event) -> Event {
+pub fn event(row: &event::Event) -> Event {
     Event {
         seq: row.seq,
         time: row.time.clone(),

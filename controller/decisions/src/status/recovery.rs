@@ -1,7 +1,7 @@
 //! Health checks for a restored or stale catalogue.
 
 use stor_api::objects::{Check, Severity};
-use stor_catalogue::row::VolumePhase;
+use stor_catalogue::volume::VolumePhase;
 
 use super::health::{StatusInputs, check};
 use super::unknown_volumes;

@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use stor_api::objects::{Check, Schedule, ScheduleFailure, ScheduleState, Severity};
-use stor_catalogue::command::Target;
-use stor_catalogue::schedule::{self as row, VolumeFailure};
+use stor_catalogue::schedule as row;
+use stor_catalogue::schedule::{Target, VolumeFailure};
 
 use super::health::check;
 use crate::schedule::next_run;

@@ -1,13 +1,13 @@
 //! Health checks for unacknowledged scrub findings and aborted scrubs.
 
 use stor_api::objects::{Check, ScrubState, Severity, Volume};
-use stor_catalogue::row;
 use stor_catalogue::scrub::{Scrub, ScrubPhase};
+use stor_catalogue::volume;
 
 use super::health::check;
 
 /// Returns the scrub checks for all volumes.
-pub(super) fn checks(volumes: &[row::Volume]) -> Vec<Check> {
+pub(super) fn checks(volumes: &[volume::Volume]) -> Vec<Check> {
     let mut checks = Vec::new();
     for volume in volumes {
         if let Some(scrub) = &volume.scrub {
@@ -34,7 +34,7 @@ pub(super) fn work(volume: &Volume) -> Option<String> {
     ))
 }
 
-fn findings(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
+fn findings(volume: &volume::Volume, scrub: &Scrub) -> Option<Check> {
     if scrub.open == 0 {
         return None;
     }
@@ -86,7 +86,7 @@ fn findings(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
     ))
 }
 
-fn overdue(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
+fn overdue(volume: &volume::Volume, scrub: &Scrub) -> Option<Check> {
     (scrub.phase == ScrubPhase::Overdue).then(|| {
         let name = &volume.name;
         check(

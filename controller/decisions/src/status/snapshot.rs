@@ -1,8 +1,9 @@
 //! API objects and health checks for snapshots and their replicas.
 
 use stor_api::objects::{Check, Severity, Snapshot, SnapshotCopy, SnapshotCopyState as State, SnapshotState};
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self as row, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::snapshot as row;
+use stor_catalogue::snapshot::{SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{SnapshotReplicaState as Reported, SnapshotReplicaStatus};
 
 use crate::observed::Observations;

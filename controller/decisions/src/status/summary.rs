@@ -6,8 +6,8 @@ use stor_api::objects::{
     AttachmentState, Node, NodeKind, NodeState, Pool, StatusNodes, StatusPool, Volume, VolumeState,
 };
 use stor_api::size;
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row;
+use stor_catalogue::attachment::Purpose;
+use stor_catalogue::volume;
 
 use super::scrubs;
 
@@ -80,7 +80,7 @@ pub(super) fn count_volumes(volumes: &[Volume], quiet: u64) -> BTreeMap<String, 
 }
 
 /// A progress line for a pending attach or detach, with the reason why it waits.
-fn attaching(row: &row::Volume, volume: &Volume) -> Option<String> {
+fn attaching(row: &volume::Volume, volume: &Volume) -> Option<String> {
     let attachment = volume.attachments.first()?;
     let detaching = row.attachment.as_ref().is_some_and(|current| current.detaching);
     let activity = match attachment.state {
@@ -111,7 +111,7 @@ fn reason_suffix(volume: &Volume) -> String {
     }
 }
 
-pub(super) fn work(rows: &[row::Volume], volumes: &[Volume]) -> Vec<String> {
+pub(super) fn work(rows: &[volume::Volume], volumes: &[Volume]) -> Vec<String> {
     let mut lines = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let scrubbed = scrubs::work(volume);

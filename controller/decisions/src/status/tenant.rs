@@ -2,7 +2,7 @@
 //! status, so that a new check cannot leak into it.
 
 use stor_api::objects::{Status, StatusNodes};
-use stor_catalogue::row;
+use stor_catalogue::volume::Volume;
 
 use super::{checksums, health, mirrors, scrubs, summary};
 use crate::observed::Observations;
@@ -11,12 +11,7 @@ use crate::observed::Observations;
 const REMEDY: &str = "if this persists, tell the administrator of the storage cluster";
 
 /// Builds the status of a tenant with `total` volumes, of which `rows` may need attention.
-pub fn tenant_status(
-    cluster_id: String,
-    rows: &[row::Volume],
-    total: u64,
-    observed: &Observations,
-) -> Status {
+pub fn tenant_status(cluster_id: String, rows: &[Volume], total: u64, observed: &Observations) -> Status {
     let volumes: Vec<_> = rows.iter().map(|row| super::volume(row, observed)).collect();
     let mut checks = health::volumes(rows, &volumes, observed);
     for check in &mut checks {

@@ -9,8 +9,11 @@ use stor_api::objects::{
     AttachmentState, Controller, ControllerRole, Health, NodeState, PoolState, ReplicaState, Severity,
     Status, TombstoneState, VolumeState,
 };
-use stor_catalogue::command::{NodeKind, PoolKind, Purpose, StoredPoolSpec};
-use stor_catalogue::row;
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::node::{Node, NodeKind};
+use stor_catalogue::pool::{Pool, PoolKind, StoredPoolSpec};
+use stor_catalogue::replica::{ReplicaLocation, ReplicaPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{
     EngineState, EngineStatus, PoolStatus, ReplicaState as Reported, ReplicaStatus, Status as Report,
     SyncProgress,
@@ -34,7 +37,7 @@ fn id() -> VolumeId {
 }
 
 /// Volume db1 on s1 and s2, attached on k1 under epoch 3.
-fn volume() -> row::Volume {
+fn volume() -> Volume {
     let member = |node: &str| ReplicaEntry {
         node: node.into(),
         joined: Some(ConfigSeq(0)),
@@ -42,15 +45,15 @@ fn volume() -> row::Volume {
         pending_removal: false,
         milestone: Milestone(0),
     };
-    let location = row::ReplicaLocation {
+    let location = ReplicaLocation {
         pool: "sp01".into(),
-        phase: row::ReplicaPhase::Ready,
+        phase: ReplicaPhase::Ready,
         replaces: None,
     };
-    row::Volume {
+    Volume {
         created: "2026-01-01T00:00:00.000Z".into(),
         locations: BTreeMap::from([(ReplicaId(0), location.clone()), (ReplicaId(1), location)]),
-        attachment: Some(row::Attachment {
+        attachment: Some(Attachment {
             transport: "socket".into(),
             read_only: false,
             purpose: Purpose::User,
@@ -76,7 +79,7 @@ fn volume() -> row::Volume {
     }
 }
 
-fn stale(volume: &mut row::Volume) {
+fn stale(volume: &mut Volume) {
     volume.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::Stale {
         since: Some(ConfigSeq(1)),
         reason: EjectReason::TimedOut,
@@ -158,14 +161,14 @@ fn engine(state: EngineState) -> EngineStatus {
     }
 }
 
-fn states(row: &row::Volume, observed: &Observations) -> (VolumeState, String, Vec<ReplicaState>) {
+fn states(row: &Volume, observed: &Observations) -> (VolumeState, String, Vec<ReplicaState>) {
     let object = super::volume(row, observed);
     let replicas = object.replicas.iter().map(|replica| replica.state).collect();
     (object.state, object.reason, replicas)
 }
 
-fn node_row(name: &str, version: Option<&str>) -> row::Node {
-    row::Node {
+fn node_row(name: &str, version: Option<&str>) -> Node {
+    Node {
         name: name.into(),
         address: "10.0.0.1".into(),
         kind: if name.starts_with('s') {
@@ -189,8 +192,8 @@ fn node_row(name: &str, version: Option<&str>) -> row::Node {
     }
 }
 
-fn pool_row(node: &str) -> row::Pool {
-    row::Pool {
+fn pool_row(node: &str) -> Pool {
+    Pool {
         spec: StoredPoolSpec {
             name: "sp01".into(),
             node: node.into(),
@@ -205,7 +208,7 @@ fn pool_row(node: &str) -> row::Pool {
         replicas: 1,
         ready: true,
         revision: 2,
-        errors: stor_catalogue::checksums::PoolErrors::default(),
+        errors: stor_catalogue::pool::PoolErrors::default(),
     }
 }
 
@@ -221,7 +224,7 @@ fn controller(name: &str, role: ControllerRole, online: bool) -> Controller {
     }
 }
 
-fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controller>) -> Status {
+fn status(row: &Volume, observed: &Observations, controllers: Vec<Controller>) -> Status {
     let nodes = ["s1", "s2", "k1"].map(|name| super::node(&node_row(name, Some("0.1.0")), observed));
     let pools = ["s1", "s2"].map(|node| super::pool(&pool_row(node), observed));
     super::status(super::StatusInputs {

@@ -1,13 +1,13 @@
 //! Status of tombstones: replicas of deleted volumes that await removal.
 
 use stor_api::objects::{Tombstone, TombstoneState};
-use stor_catalogue::row;
+use stor_catalogue::replica;
 
 use super::volume::failure;
 use crate::observed::Observations;
 
 /// Builds the API object for a replica of a deleted volume that its node has not removed yet.
-pub fn tombstone(row: &row::Tombstone, observed: &Observations) -> Tombstone {
+pub fn tombstone(row: &replica::Tombstone, observed: &Observations) -> Tombstone {
     let reported = observed.replica(&row.node, row.volume, row.replica);
     let (state, reason) = if !observed.online(&row.node) {
         (

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{Check, Severity};
 use stor_api::size;
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::VolumeId;
 

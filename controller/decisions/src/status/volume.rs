@@ -4,8 +4,10 @@ use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, PlacementRules, Replica, ReplicaState, Scrub,
     ScrubState, Volume, VolumeDetails, VolumeState,
 };
-use stor_catalogue::command::Purpose;
-use stor_catalogue::{row, scrub as row_scrub};
+use stor_catalogue::attachment::{self, Purpose};
+use stor_catalogue::replica::ReplicaPhase;
+use stor_catalogue::scrub as row_scrub;
+use stor_catalogue::volume::{self, VolumePhase};
 use stor_proto::satellite::{DeviceUse, EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
@@ -18,7 +20,7 @@ use crate::placement::slow_replicas;
 use crate::{drbd_device, recovery};
 
 /// Like [`volume`], with the volume's format and the use of its devices.
-pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetails {
+pub fn volume_details(row: &volume::Volume, observed: &Observations) -> VolumeDetails {
     let mut details = VolumeDetails::new(
         volume(row, observed),
         row.format.sector_bytes(),
@@ -58,7 +60,7 @@ pub fn volume_details(row: &row::Volume, observed: &Observations) -> VolumeDetai
 }
 
 /// Builds the API object for a volume, including its replicas, attachments and scrub.
-pub fn volume(row: &row::Volume, observed: &Observations) -> Volume {
+pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
     let replicas = replicas(row, observed);
     let (state, mut reason) = volume_health(row, &replicas, observed);
     let attachments = user_attachments(row, observed);
@@ -100,7 +102,7 @@ pub fn volume(row: &row::Volume, observed: &Observations) -> Volume {
 }
 
 /// Builds the scrub status from the catalogue's record and the progress that the engine reports.
-fn scrub(row: &row::Volume, stored: &row_scrub::Scrub, observed: &Observations) -> Scrub {
+fn scrub(row: &volume::Volume, stored: &row_scrub::Scrub, observed: &Observations) -> Scrub {
     use row_scrub::ScrubPhase;
     let state = match stored.phase {
         ScrubPhase::Running => ScrubState::Running,
@@ -147,12 +149,12 @@ fn scrub(row: &row::Volume, stored: &row_scrub::Scrub, observed: &Observations) 
 }
 
 /// Returns the reported status of the engine of the current epoch.
-pub(super) fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
+pub(super) fn engine<'a>(row: &volume::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
 }
 
 /// Builds the API objects for the replicas of a volume.
-pub fn replicas(row: &row::Volume, observed: &Observations) -> Vec<Replica> {
+pub fn replicas(row: &volume::Volume, observed: &Observations) -> Vec<Replica> {
     row.row
         .replicas
         .keys()
@@ -160,12 +162,12 @@ pub fn replicas(row: &row::Volume, observed: &Observations) -> Vec<Replica> {
         .collect()
 }
 
-fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Replica> {
+fn replica(row: &volume::Volume, id: ReplicaId, observed: &Observations) -> Option<Replica> {
     let (member, location) = (row.row.replicas.get(&id)?, row.locations.get(&id)?);
     let in_sync = member.state == SyncState::InSync;
     let report = observed.replica(&member.node, row.row.volume, id);
     let progress = engine(row, observed).and_then(|engine| engine.syncing.iter().find(|p| p.replica == id.0));
-    let (state, reason) = if location.phase == row::ReplicaPhase::Deleting {
+    let (state, reason) = if location.phase == ReplicaPhase::Deleting {
         let reason = if observed.online(&member.node) {
             report.and_then(failure).unwrap_or_default()
         } else {
@@ -198,7 +200,7 @@ fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
             ReplicaState::Failed,
             format!("pool {} has failed: {}", pool.name, pool.error),
         )
-    } else if location.phase == row::ReplicaPhase::Creating {
+    } else if location.phase == ReplicaPhase::Creating {
         (ReplicaState::Creating, String::new())
     } else {
         let slow = slow_replicas::report(row, id, observed).map(|_| "slow".to_owned());
@@ -258,7 +260,7 @@ pub(super) fn failure(report: &ReplicaStatus) -> Option<String> {
 }
 
 /// Returns the commands that replace an unrecoverable replica, or `None` if no other replica is in sync.
-pub(super) fn replacement(row: &row::Volume, id: ReplicaId) -> Option<String> {
+pub(super) fn replacement(row: &volume::Volume, id: ReplicaId) -> Option<String> {
     let name = &row.name;
     row.row.in_sync().any(|other| other != id).then(|| {
         format!(
@@ -270,7 +272,7 @@ pub(super) fn replacement(row: &row::Volume, id: ReplicaId) -> Option<String> {
 
 /// Returns the state of a volume and, if it is not healthy, the reason.
 pub fn volume_health(
-    row: &row::Volume,
+    row: &volume::Volume,
     replicas: &[Replica],
     observed: &Observations,
 ) -> (VolumeState, String) {
@@ -279,7 +281,11 @@ pub fn volume_health(
 
 /// Like [`volume_health`], but based only on the states of the replicas and the engine. Ignores overdue
 /// operations.
-fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observations) -> (VolumeState, String) {
+fn replica_health(
+    row: &volume::Volume,
+    replicas: &[Replica],
+    observed: &Observations,
+) -> (VolumeState, String) {
     let describe_not_in = |state: ReplicaState| -> String {
         let nodes: Vec<String> = replicas
             .iter()
@@ -302,8 +308,8 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observatio
         nodes.join("; ")
     };
     match row.phase {
-        row::VolumePhase::Creating if row.unverified => {}
-        row::VolumePhase::Creating if row.is_importing() => {
+        VolumePhase::Creating if row.unverified => {}
+        VolumePhase::Creating if row.is_importing() => {
             let reason = blocking_reason(replicas, observed);
             let separator = if reason.is_empty() { "" } else { "; " };
             return (
@@ -311,19 +317,19 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observatio
                 format!("being imported{separator}{reason}"),
             );
         }
-        row::VolumePhase::Creating => {
+        VolumePhase::Creating => {
             return (VolumeState::Creating, blocking_reason(replicas, observed));
         }
-        row::VolumePhase::Deleting => {
+        VolumePhase::Deleting => {
             return (VolumeState::Deleting, blocking_reason(replicas, observed));
         }
-        row::VolumePhase::Available if row.deletion_deferred && !row.unverified => {
+        VolumePhase::Available if row.deletion_deferred && !row.unverified => {
             return (
                 VolumeState::Deleting,
                 "the volume is deleted with its last snapshot".to_owned(),
             );
         }
-        row::VolumePhase::Available => {}
+        VolumePhase::Available => {}
     }
     let stale_catalogue = recovery::stale_reason(row, observed);
     if let Some(reason) = stale_catalogue.clone().filter(|_| row.unverified) {
@@ -403,7 +409,7 @@ fn state_phrase(state: ReplicaState) -> &'static str {
 
 /// Returns the attachments that users see, the serving one first. Maintenance attachments are internal and
 /// omitted.
-pub fn user_attachments(row: &row::Volume, observed: &Observations) -> Vec<Attachment> {
+pub fn user_attachments(row: &volume::Volume, observed: &Observations) -> Vec<Attachment> {
     let primary = row.row.owner.as_deref().zip(row.attachment.as_ref());
     let primary = primary.filter(|(_, stored)| stored.purpose == Purpose::User);
     let primary =
@@ -429,8 +435,8 @@ pub fn user_attachments(row: &row::Volume, observed: &Observations) -> Vec<Attac
 
 /// Builds the API object for one attachment.
 fn attachment(
-    row: &row::Volume,
-    (node, stored): (&str, &row::Attachment),
+    row: &volume::Volume,
+    (node, stored): (&str, &attachment::Attachment),
     role: AttachmentRole,
     observed: &Observations,
 ) -> Attachment {
@@ -470,9 +476,9 @@ fn attachment(
 }
 
 fn attachment_state(
-    row: &row::Volume,
+    row: &volume::Volume,
     node: &str,
-    stored: &row::Attachment,
+    stored: &attachment::Attachment,
     engine: Option<&EngineStatus>,
     observed: &Observations,
 ) -> (AttachmentState, String) {

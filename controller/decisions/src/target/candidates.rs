@@ -2,8 +2,7 @@
 
 use ipnet::IpNet;
 use stor_api::name::TransportKind;
-use stor_catalogue::command::NodeKind;
-use stor_catalogue::row::Node;
+use stor_catalogue::node::{Node, NodeKind};
 use stor_proto::Features;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::Milestone;

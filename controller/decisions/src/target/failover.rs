@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::TargetStep;
-use stor_catalogue::row::Node;
-use stor_catalogue::target::{TargetPhase, gateway};
+use stor_catalogue::node::Node;
+use stor_catalogue::target::{TargetPhase, TargetStep, gateway};
 
 use super::{Condition, Facts};
 

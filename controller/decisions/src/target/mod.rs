@@ -5,8 +5,9 @@ mod failover;
 #[cfg(test)]
 mod tests;
 
-use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::node::Node;
 use stor_catalogue::target::{Target, gateway};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{EngineActivity, EngineState, TargetState};
 
 pub use candidates::can_export;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_api::objects::TargetProtocol;
-use stor_catalogue::command::{EvacuationMode, NodeKind, Probe, Purpose, StoredTargetSpec, TargetStep};
-use stor_catalogue::row::Attachment;
-use stor_catalogue::target::TargetPhase;
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::node::{EvacuationMode, NodeKind, Probe};
+use stor_catalogue::target::{StoredTargetSpec, TargetPhase, TargetStep};
 use stor_proto::Features;
 use stor_proto::satellite::{
     EngineStatus, GatewayStatus, ReplicaState, ReplicaStatus, Status, TargetStatus, TransportProbe,

@@ -9,8 +9,9 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use stor_catalogue::row::{Pool, Volume};
+use stor_catalogue::pool::Pool;
 use stor_catalogue::scrub::ScrubPhase;
+use stor_catalogue::volume::Volume;
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::volume_row::SyncState;
 

@@ -1,8 +1,8 @@
 //! The verdicts about the replicas of a snapshot, and what follows from them for readers and removals.
 
 use stor_catalogue::checksums::{CheckState, Loss};
-use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{SnapshotReplicaState, SnapshotReplicaStatus};
 use stor_replication::ids::ReplicaId;
 

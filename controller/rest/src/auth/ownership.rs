@@ -5,7 +5,7 @@
 
 use stor_catalogue::annotation::{self, AnnotationKind};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{load, snapshot};
+use stor_catalogue::{node, snapshot, volume};
 use stor_cluster::cluster::{Cluster, ClusterError};
 
 /// Returns the reason for the audit log if an object that was reported as missing was hidden from `tenant`.
@@ -23,8 +23,8 @@ async fn is_hidden(cluster: &Cluster, tenant: &str, object: &Object) -> Result<b
     let mut view = cluster.local_read_view().await?;
     let (rows, name) = (view.rows(), object.name.as_str());
     let owner = match (object.kind, name.split_once('@')) {
-        (Kind::Volume, _) => load::volume_named(rows, name).await?.map(|row| row.spec.tenant),
-        (Kind::Node, _) => load::node(rows, name).await?.map(|row| row.tenant),
+        (Kind::Volume, _) => volume::volume_named(rows, name).await?.map(|row| row.spec.tenant),
+        (Kind::Node, _) => node::node(rows, name).await?.map(|row| row.tenant),
         (Kind::Snapshot, Some((volume, name))) => snapshot::snapshot_named(rows, volume, name)
             .await?
             .map(|row| row.tenant),

@@ -4,8 +4,7 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::load;
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::{self, Volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::operations::{Done, attach};
@@ -109,7 +108,7 @@ pub(super) async fn delete(
     }
     let read_failed = |error| Failure::from(error).after_change();
     let mut view = ctx.read_view().await.map_err(read_failed)?;
-    let Some(row) = load::volume_named(view.rows(), &name).await? else {
+    let Some(row) = volume::volume_named(view.rows(), &name).await? else {
         return Ok(no_content());
     };
     // The attachment may already be gone, because the detach finished or another node took over. Both count as

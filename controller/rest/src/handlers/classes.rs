@@ -5,9 +5,10 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Limits, Locality, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{ChangeClass, DeleteClass, SetCeiling, StoredClassSpec};
+use stor_catalogue::ceiling::SetCeiling;
+use stor_catalogue::class::{self, ChangeClass, DeleteClass, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, Rejected, load};
+use stor_catalogue::{Action, Rejected};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::class_timeouts;
 use stor_cluster::operations::transport::check_transport;
@@ -31,7 +32,7 @@ pub(super) async fn list(
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let rows = load::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    let rows = class::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
     Ok(page(
         rows.iter().map(status::class).collect(),
         &list,
@@ -52,7 +53,7 @@ pub(super) async fn get(
 
 async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let row = load::class(view.rows(), name)
+    let row = class::class(view.rows(), name)
         .await?
         .ok_or_else(|| Failure::not_found(Kind::Class, name))?;
     Ok(object(status, row.revision, &status::class(&row)))
@@ -127,7 +128,7 @@ pub(super) async fn set(
 ) -> HandlerResult {
     let mut attempts = 1;
     loop {
-        let row = load::class(ctx.read_view().await?.rows(), &name).await?;
+        let row = class::class(ctx.read_view().await?.rows(), &name).await?;
         let row = row.ok_or_else(|| Failure::not_found(Kind::Class, &name))?;
         let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
         changed.sector_size = update.sector_size.or(row.spec.sector_size);

@@ -6,7 +6,7 @@ use axum::{Extension, Json};
 use stor_api::name;
 use stor_api::objects::{RestoreRequest, SnapshotDetails};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{CloneSpec, CloneVolume, NewSnapshot};
+use stor_catalogue::snapshot::{CloneSpec, CloneVolume, NewSnapshot};
 use stor_catalogue::{Action, mirror};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Done;

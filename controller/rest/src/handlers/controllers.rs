@@ -6,7 +6,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Controller, ControllerRole, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::RevokeJoinTokens;
+use stor_catalogue::enrollment::RevokeJoinTokens;
 use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
 use stor_cluster::reconcile::status::controllers;

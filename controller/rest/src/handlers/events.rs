@@ -6,7 +6,7 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use stor_api::objects::{Event, Page, Severity};
 use stor_api::problem::Problem;
-use stor_catalogue::load;
+use stor_catalogue::event;
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
 
@@ -51,7 +51,7 @@ pub(super) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> Hand
     let query: EventParams = extract::query(&rest)?;
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let mut view = ctx.read_view().await?;
-    let rows = load::events_of(
+    let rows = event::events_of(
         view.rows(),
         &query.object,
         query.severity.unwrap_or(Severity::Info),

@@ -9,7 +9,7 @@ use stor_api::name;
 use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::NewToken;
+use stor_catalogue::enrollment::NewToken;
 use stor_cluster::cluster::Context;
 use stor_pki::TokenError;
 

@@ -6,7 +6,7 @@ use axum::{Extension, Json};
 use stor_api::objects::{Mirror, MirrorSpec, MirrorSwitch, MirrorsSwitched, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::Switch;
+use stor_catalogue::mirror::Switch;
 use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Done;

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use stor_api::objects::NodeDetails;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::CordonNode;
+use stor_catalogue::node::CordonNode;
 
 use super::nodes::show_node;
 use crate::extract::{MutationOptions, ObjectChange};

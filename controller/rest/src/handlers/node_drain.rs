@@ -4,10 +4,10 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::NodeDetails;
 use stor_api::problem::Problem;
-use stor_catalogue::command::{EvacuateNode, EvacuationMode};
+use stor_catalogue::Action;
+use stor_catalogue::node::{self, EvacuateNode, EvacuationMode};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
-use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::target;
 use stor_cluster::reconcile;
@@ -65,7 +65,7 @@ async fn evacuate(
 ) -> HandlerResult {
     if options.dry_run {
         let mut view = ctx.read_view().await?;
-        let found = load::node(view.rows(), &name).await?;
+        let found = node::node(view.rows(), &name).await?;
         let node = found.ok_or_else(|| Failure::not_found(Kind::Node, &name))?;
         let lost = cause == EvacuationMode::Lost;
         let targets = [evacuation::EvacuatedNode {

@@ -7,9 +7,9 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{self, ChangeNode, DeleteNode, StoredNodeSpec};
+use stor_catalogue::Action;
+use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
 
@@ -26,7 +26,7 @@ pub(super) async fn list(
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     if view.tenant().is_some() {
-        let mut rows = load::nodes(view.rows()).await?;
+        let mut rows = node::nodes(view.rows()).await?;
         rows.retain(|row| view.may_see(row.tenant.as_ref()));
         let nodes = rows
             .iter()
@@ -34,7 +34,7 @@ pub(super) async fn list(
             .collect();
         return Ok(paginate(nodes, &list, |node: &NodeDetails| node.name.clone()));
     }
-    let rows = load::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    let rows = node::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
     let nodes = rows
         .iter()
         .map(|row| status::node_details(row, &view.observations))
@@ -55,7 +55,7 @@ pub(super) async fn get(
 
 pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let row = load::node(view.rows(), name)
+    let row = node::node(view.rows(), name)
         .await?
         .filter(|row| view.may_see(row.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(Kind::Node, name))?;
@@ -81,8 +81,8 @@ pub(super) async fn create(
         name: spec.name.clone(),
         address: node_host(&spec.address)?,
         kind: match spec.kind {
-            NodeKind::Storage => command::NodeKind::Storage,
-            NodeKind::Diskless => command::NodeKind::Diskless,
+            NodeKind::Storage => node::NodeKind::Storage,
+            NodeKind::Diskless => node::NodeKind::Diskless,
         },
         properties: properties
             .into_iter()
@@ -184,7 +184,7 @@ pub(super) async fn disks(
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     if let Some(node) = &list.node
-        && load::node(view.rows(), node).await?.is_none()
+        && node::node(view.rows(), node).await?.is_none()
     {
         return Err(Failure::not_found(Kind::Node, node));
     }

@@ -4,9 +4,9 @@
 use axum::Extension;
 use stor_api::objects::{Mount, Orphan, OrphanRemoval, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::load;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::row::VolumePhase;
+use stor_catalogue::volume::{self, VolumePhase};
+use stor_catalogue::{node, pool, recovery};
 use stor_cluster::cluster::Context;
 use stor_cluster::removal_guard::{self, about_replicas};
 use stor_decisions::status;
@@ -54,7 +54,7 @@ async fn load_observations(
 ) -> Result<stor_decisions::observed::Observations, Failure> {
     let mut view = ctx.read_view().await?;
     if let Some(node) = &list.node
-        && load::node(view.rows(), node).await?.is_none()
+        && node::node(view.rows(), node).await?.is_none()
     {
         return Err(Failure::not_found(Kind::Node, node));
     }
@@ -80,11 +80,11 @@ pub(super) async fn remove(
         )));
     }
     let mut view = ctx.read_view().await?;
-    if load::pool(view.rows(), &pool, &node).await?.is_none() {
+    if pool::pool(view.rows(), &pool, &node).await?.is_none() {
         return Err(Failure::not_found(Kind::Pool, format!("{pool} on {node}")));
     }
-    let revision = load::node(view.rows(), &node).await?.map_or(0, |row| row.desired);
-    let history = load::timeline(view.rows()).await?;
+    let revision = node::node(view.rows(), &node).await?.map_or(0, |row| row.desired);
+    let history = recovery::timeline(view.rows()).await?;
     drop(view);
     let offline = || {
         Failure::conflict("offline", format!("node {node} is not connected"))
@@ -134,7 +134,7 @@ async fn reject_last_copies<'a>(
         .filter_map(volume_id)
         .map(|id| id.to_string())
         .collect();
-    let mut volumes = load::volumes(ctx.read_view().await?.rows(), &ids).await?;
+    let mut volumes = volume::volumes(ctx.read_view().await?.rows(), &ids).await?;
     volumes.retain(|volume| volume.phase == VolumePhase::Available && (volume.protected || !options.force));
     let questions = volumes.iter().flat_map(|volume| about_replicas(volume, &[]));
     let (evidence, turn) = removal_guard::acquire(ctx.cluster(), questions.collect()).await;

@@ -2,9 +2,9 @@
 //! free or confirmed for wiping.
 
 use stor_api::objects::PoolSpec;
-use stor_catalogue::command::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
-use stor_catalogue::load;
+use stor_catalogue::node;
 use stor_catalogue::outcome::Kind;
+use stor_catalogue::pool::{self, Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
 use stor_proto::satellite::Disk;
@@ -203,13 +203,13 @@ async fn devices(
     }
     let mut view = ctx.read_view().await?;
     if disks == Disks::AsRecorded
-        && let Some(row) = load::pool(view.rows(), &spec.name, &spec.node).await?
+        && let Some(row) = pool::pool(view.rows(), &spec.name, &spec.node).await?
         && row.spec.devices.iter().map(|device| &device.path).eq(&paths)
     {
         return Ok((row.spec.devices, Some(row.spec.dir)));
     }
     let node = &spec.node;
-    if load::node(view.rows(), node).await?.is_none() {
+    if node::node(view.rows(), node).await?.is_none() {
         return Err(Failure::not_found(Kind::Node, node));
     }
     let observed = view.end();

@@ -5,11 +5,11 @@ use axum::http::StatusCode;
 use stor_api::maintenance::PoolReplacement;
 use stor_api::objects::{PoolDetails, PoolSpec};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{PoolKind, ReplacePool, StoredPoolSpec};
-use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::pool::{self, Pool, PoolKind, ReplacePool, StoredPoolSpec};
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
-use stor_catalogue::{Action, Rejected, row};
+use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
+use stor_catalogue::{Action, Rejected};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::replicas::reject_data_loss;
 use stor_cluster::removal_guard::{self, about_replicas, about_snapshot};
@@ -39,7 +39,7 @@ pub(super) async fn replace(
     Body(storage): Body<PoolReplacement>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let row = load::pool(view.rows(), &name, &node).await?;
+    let row = pool::pool(view.rows(), &name, &node).await?;
     let row = row.ok_or_else(|| Failure::not_found(Kind::Pool, format!("{name} on {node}")))?;
     require_failed(&row, &view.end())?;
     let spec = spec(&row, storage)?;
@@ -74,7 +74,7 @@ pub(super) async fn replace(
     drop(view);
     for volume in volumes
         .iter()
-        .filter(|volume| volume.phase == row::VolumePhase::Available)
+        .filter(|volume| volume.phase == VolumePhase::Available)
     {
         reject_data_loss(volume, &replicas_in(volume, &row), &evidence, options.into())?;
     }
@@ -103,7 +103,7 @@ pub(super) async fn replace(
 
 /// Rejects the replacement of a working pool. A pool whose new storage never became usable may be replaced
 /// again.
-fn require_failed(row: &row::Pool, observed: &Observations) -> Result<(), Failure> {
+fn require_failed(row: &Pool, observed: &Observations) -> Result<(), Failure> {
     let StoredPoolSpec { name, node, .. } = &row.spec;
     let Some(report) = observed.node(node) else {
         return Err(
@@ -130,7 +130,7 @@ fn require_failed(row: &row::Pool, observed: &Observations) -> Result<(), Failur
 }
 
 /// Builds the spec of the pool with its new storage. A file pool keeps its directory by default.
-fn spec(row: &row::Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failure> {
+fn spec(row: &Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failure> {
     let StoredPoolSpec { name, node, .. } = &row.spec;
     if storage.dir.is_empty() && storage.lvm_thin.is_empty() {
         if !storage.devices.is_empty() {
@@ -162,19 +162,16 @@ fn spec(row: &row::Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failu
 }
 
 /// The volumes and ready snapshots that have a replica in the pool.
-async fn contents(
-    view: &mut ReadView,
-    pool: &row::Pool,
-) -> Result<(Vec<row::Volume>, Vec<Snapshot>), Failure> {
+async fn contents(view: &mut ReadView, pool: &Pool) -> Result<(Vec<Volume>, Vec<Snapshot>), Failure> {
     let StoredPoolSpec { name, node, .. } = &pool.spec;
-    let mut volumes = load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
+    let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
     volumes.retain(|volume| !replicas_in(volume, pool).is_empty());
     let mut snapshots = snapshot::snapshots(view.rows(), SnapshotFilter::StoredOn(node, Some(name))).await?;
     snapshots.retain(|one| one.phase == SnapshotPhase::Ready);
     Ok((volumes, snapshots))
 }
 
-fn replicas_in(volume: &row::Volume, pool: &row::Pool) -> Vec<ReplicaId> {
+fn replicas_in(volume: &Volume, pool: &Pool) -> Vec<ReplicaId> {
     let in_pool = volume.row.replicas.iter().filter(|(id, member)| {
         let location = volume.locations.get(id);
         member.node == pool.spec.node && location.is_some_and(|location| location.pool == pool.spec.name)

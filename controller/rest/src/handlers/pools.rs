@@ -5,9 +5,10 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Page, PoolChange, PoolDetails, PoolSpec};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{ChangePool, ClearPoolErrors, DeletePool, PoolKind, StoredPoolSpec};
+use stor_catalogue::Action;
+use stor_catalogue::node::{self, Node};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load, row};
+use stor_catalogue::pool::{self, ChangePool, ClearPoolErrors, DeletePool, Pool, PoolKind, StoredPoolSpec};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::io;
 use stor_decisions::status;
@@ -31,10 +32,10 @@ pub(super) async fn list(
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let mut rows = load::pools(view.rows()).await?;
+    let mut rows = pool::pools(view.rows()).await?;
     let allowed = allowed_pools(&mut view).await?;
     rows.retain(|row| allowed.is_empty() || allowed.contains(&row.spec.name));
-    let nodes = load::nodes(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
     let mut pools: Vec<PoolDetails> = rows
         .iter()
         .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.spec.node))
@@ -46,7 +47,7 @@ pub(super) async fn list(
 
 /// Builds the API object for a pool. Tenants see neither its backing storage nor its provisioned bytes,
 /// replica count, growth and errors.
-fn to_api(ctx: &Context, row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> PoolDetails {
+fn to_api(ctx: &Context, row: &Pool, nodes: &[Node], view: &ReadView) -> PoolDetails {
     let mut details = PoolDetails::from(status::pool(row, &view.observations));
     let pool = &mut details.pool;
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
@@ -97,11 +98,11 @@ pub(super) async fn get(
 pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let allowed = allowed_pools(&mut view).await?;
-    let row = load::pool(view.rows(), name, node)
+    let row = pool::pool(view.rows(), name, node)
         .await?
         .filter(|row| allowed.is_empty() || allowed.contains(&row.spec.name))
         .ok_or_else(|| Failure::not_found(Kind::Pool, format!("{name} on {node}")))?;
-    let node_row = load::node(view.rows(), node).await?;
+    let node_row = node::node(view.rows(), node).await?;
     Ok(object(
         status,
         row.revision,
@@ -229,7 +230,7 @@ pub(super) async fn delete(
     IfMatch(expect): IfMatch,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let row = load::pool(view.rows(), &name, &node).await?;
+    let row = pool::pool(view.rows(), &name, &node).await?;
     let storage_effect = match row.map_or(PoolKind::File, |row| row.spec.kind) {
         PoolKind::File => "its directory is kept",
         PoolKind::LvmThin => "the node releases its thin pool",

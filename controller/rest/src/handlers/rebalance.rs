@@ -6,7 +6,7 @@ use axum::{Extension, Json};
 use stor_api::maintenance::{Rebalance, RebalanceSpec, ReplicaMove};
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::{Action, load};
+use stor_catalogue::{Action, cluster};
 use stor_cluster::cluster::Context;
 use stor_cluster::reconcile;
 use stor_decisions::placement::rebalance::Move;
@@ -87,7 +87,7 @@ async fn state(ctx: &Context) -> Result<Rebalance, Failure> {
     let mut view = ctx.read_view().await?;
     let plan = reconcile::plan_rebalance(&mut view, MAX_LISTED_MOVES).await?;
     Ok(Rebalance {
-        running: load::rebalance(view.rows()).await?.is_some(),
+        running: cluster::rebalance(view.rows()).await?.is_some(),
         moving: plan.moving.into_iter().map(to_api).collect(),
         planned: plan.planned.into_iter().map(|(one, _)| to_api(one)).collect(),
     })

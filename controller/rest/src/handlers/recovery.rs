@@ -10,7 +10,9 @@ use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{AdoptionRequest, CatalogueInfo, VolumeDetails};
 use stor_api::problem::Problem;
-use stor_catalogue::{Action, load, row};
+use stor_catalogue::node::{self, Node};
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, cluster};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::accept_rollback::{OlderData, older_data};
 use stor_cluster::operations::lookup::require_volume;
@@ -34,8 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let (Some(id), Some(history)) = (
-        load::cluster_id(view.rows()).await?,
-        load::timeline(view.rows()).await?,
+        cluster::cluster_id(view.rows()).await?,
+        stor_catalogue::recovery::timeline(view.rows()).await?,
     ) else {
         return Err(Failure::no_leader());
     };
@@ -53,11 +55,11 @@ pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<NoPa
 /// Collects the nodes' reports for the catalogue's current timeline.
 async fn findings<'a>(
     view: &mut ReadView,
-    nodes: &'a mut Vec<row::Node>,
+    nodes: &'a mut Vec<Node>,
     observed: &'a stor_decisions::observed::Observations,
 ) -> Result<Findings<'a>, Failure> {
-    *nodes = load::nodes(view.rows()).await?;
-    let timeline = load::timeline(view.rows()).await?;
+    *nodes = node::nodes(view.rows()).await?;
+    let timeline = stor_catalogue::recovery::timeline(view.rows()).await?;
     let id = timeline
         .map(|timeline| timeline.id.to_string())
         .unwrap_or_default();
@@ -65,7 +67,7 @@ async fn findings<'a>(
 }
 
 /// Returns true if an unverified volume has no data left that could be lost.
-pub(super) async fn has_no_data(view: &mut ReadView, row: &row::Volume) -> Result<bool, Failure> {
+pub(super) async fn has_no_data(view: &mut ReadView, row: &Volume) -> Result<bool, Failure> {
     if !row.unverified {
         return Ok(false);
     }
@@ -170,14 +172,14 @@ async fn resolve_volume(
     view: &mut ReadView,
     name: &str,
     id: Option<&str>,
-) -> Result<(VolumeId, Option<row::Volume>), Failure> {
+) -> Result<(VolumeId, Option<Volume>), Failure> {
     let Some(id) = id else {
         let row = require_volume(view, name).await?;
         return Ok((row.row.volume, Some(row)));
     };
     name::check(name::Kind::Volume, name).map_err(Failure::invalid)?;
     let id = Uuid::from_str(id).map_err(|_| Failure::invalid("the id is not a valid volume id"))?;
-    let row = load::volume(view.rows(), VolumeId(id)).await?;
+    let row = volume::volume(view.rows(), VolumeId(id)).await?;
     if let Some(known) = row.as_ref().filter(|row| row.name != name) {
         let title = format!(
             "volume {id} is already in the catalogue under the name {}",
@@ -192,7 +194,7 @@ async fn resolve_volume(
 /// metadata.
 async fn lock(
     ctx: &Context,
-    row: &row::Volume,
+    row: &Volume,
     observed: stor_decisions::observed::Observations,
 ) -> Result<(), Failure> {
     let Some((_, view)) = observed.ahead_of(&row.row) else {
@@ -206,7 +208,7 @@ async fn lock(
     Ok(())
 }
 
-fn adoption_failure(name: &str, row: Option<&row::Volume>, error: &AdoptError) -> Failure {
+fn adoption_failure(name: &str, row: Option<&Volume>, error: &AdoptError) -> Failure {
     let remedy = match (error, row) {
         (AdoptError::NoInSyncReplica, Some(_)) => format!(
             "bring the nodes and pools that hold its replicas online; if the volume was deleted after the \

@@ -4,8 +4,8 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Page, Remote, RemoteChange, RemoteSpec};
 use stor_api::problem::Problem;
-use stor_catalogue::command::DeleteRemote;
-use stor_catalogue::{Action, backup};
+use stor_catalogue::Action;
+use stor_catalogue::remote::DeleteRemote;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::{Done, remote};
 use stor_decisions::status;
@@ -21,7 +21,7 @@ pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let rows = backup::remotes(ctx.read_view().await?.rows()).await?;
+    let rows = stor_catalogue::remote::remotes(ctx.read_view().await?.rows()).await?;
     let granted = rows.iter().filter(|row| row.is_granted_to(ctx.tenant()));
     let items = granted
         .map(|row| status::backup::remote(row, ctx.tenant()))

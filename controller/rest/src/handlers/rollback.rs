@@ -7,9 +7,9 @@ use axum::http::StatusCode;
 use stor_api::objects::VolumeDetails;
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::command::UndoRollBack;
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica};
-use stor_catalogue::{Action, load, row};
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, UndoRollBack};
+use stor_catalogue::volume::Volume;
+use stor_catalogue::{Action, pool};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
@@ -88,12 +88,12 @@ pub(super) async fn undo(
 /// that cannot share blocks needs space for both.
 async fn check_free_space(
     view: &mut ReadView,
-    volume: &row::Volume,
+    volume: &Volume,
     snapshot: &Snapshot,
     sources: &BTreeMap<ReplicaId, &SnapshotReplica>,
 ) -> Result<(), Failure> {
     for (replica, copy) in sources {
-        let Some(pool) = load::pool(view.rows(), &copy.pool, &copy.node).await? else {
+        let Some(pool) = pool::pool(view.rows(), &copy.pool, &copy.node).await? else {
             continue;
         };
         let report = view

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use stor_api::name;
 use stor_api::objects::{ScheduleChange, ScheduleSpec};
-use stor_catalogue::command::{Retention, StoredScheduleSpec, Target};
+use stor_catalogue::schedule::{Retention, StoredScheduleSpec, Target};
 use stor_decisions::schedule::{Cron, MAX_NAME, time_zone};
 
 use crate::problem::Failure;

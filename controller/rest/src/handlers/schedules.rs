@@ -6,9 +6,11 @@ use jiff::Timestamp;
 use stor_api::objects::{CATALOGUE_VOLUME, Page, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::api_token::Role;
-use stor_catalogue::command::{ChangeSchedule, CreateSchedule, DeleteSchedule, StartScheduleRun, Target};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load, schedule};
+use stor_catalogue::schedule::{
+    self, ChangeSchedule, CreateSchedule, DeleteSchedule, StartScheduleRun, Target,
+};
+use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::schedule::summary;
 use stor_decisions::schedule::requested_run;
@@ -33,7 +35,7 @@ async fn volumes(view: &mut ReadView, schedule: &str, target: &Target) -> Result
     let mut names = schedule::target_volumes(view.rows(), (schedule, target), "", u64::MAX).await?;
     match target {
         Target::Catalogue => names.clear(),
-        Target::Volume(name) if load::volume_named(view.rows(), name).await?.is_none() => {
+        Target::Volume(name) if volume::volume_named(view.rows(), name).await?.is_none() => {
             names.retain(|one| one != name);
         }
         Target::Volume(_) | Target::Class(_) | Target::Selector(_) => {}

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use stor_api::objects::{ScrubSpec, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::{EndScrub, StartScrub};
+use stor_catalogue::scrub::{EndScrub, StartScrub};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_volume;
 use stor_decisions::{checksums, recovery};

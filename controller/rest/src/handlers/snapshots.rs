@@ -9,10 +9,11 @@ use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{Page, SnapshotDetails, SnapshotsRequest};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{CreateSnapshots, DeleteSnapshot, NewSnapshot};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::snapshot::{self, MAX_GROUP_SIZE, SnapshotFilter};
-use stor_catalogue::{Action, Outcome, load};
+use stor_catalogue::snapshot::{
+    self, CreateSnapshots, DeleteSnapshot, MAX_GROUP_SIZE, NewSnapshot, SnapshotFilter,
+};
+use stor_catalogue::{Action, Outcome, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
@@ -26,7 +27,7 @@ use crate::response::{HandlerResult, change, created, no_content, object, page, 
 
 async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<SnapshotDetails>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
-    let volumes = load::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
+    let volumes = volume::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
     let volumes: BTreeMap<_, _> = volumes.iter().map(|volume| (volume.row.volume, volume)).collect();
     let volume_of = |row: &snapshot::Snapshot| volumes.get(&row.volume).copied();
     Ok(rows

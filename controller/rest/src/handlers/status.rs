@@ -4,8 +4,8 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use stor_api::objects::{Check, Page, Status};
 use stor_api::problem::Problem;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::snapshot;
+use stor_catalogue::volume::{self, VolumeFilter};
+use stor_catalogue::{cluster, node, snapshot};
 use stor_cluster::cluster::Context;
 use stor_cluster::reconcile::status::summarize;
 use stor_decisions::status;
@@ -21,12 +21,12 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
     let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
     if let Some(tenant) = ctx.tenant() {
         let view = &mut triage.view;
-        let id = load::cluster_id(view.rows())
+        let id = cluster::cluster_id(view.rows())
             .await?
             .unwrap_or_default()
             .to_string();
         let total = require_tenant(view, tenant).await?.volumes;
-        let mut rows = load::volumes(view.rows(), &triage.notable).await?;
+        let mut rows = volume::volumes(view.rows(), &triage.notable).await?;
         rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
         return Ok(Json(status::tenant_status(id, &rows, total, &view.observations)).into_response());
     }
@@ -42,10 +42,10 @@ pub(super) async fn differences(
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let nodes = load::nodes(view.rows()).await?;
-    let mut volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let nodes = node::nodes(view.rows()).await?;
+    let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::All).await?;
     // A replica may be as large as the target of any resize, including a cancelled one.
-    let cancelled = load::cancelled_sizes(view.rows()).await?;
+    let cancelled = volume::cancelled_sizes(view.rows()).await?;
     for volume in &mut volumes {
         volume.grow_to = volume.grow_to.max(cancelled.get(&volume.name).copied());
     }

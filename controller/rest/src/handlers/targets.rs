@@ -6,7 +6,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Page, Target, TargetChange, TargetMove, TargetSecrets, TargetSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::DeleteTarget;
+use stor_catalogue::target::DeleteTarget;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::target;
 

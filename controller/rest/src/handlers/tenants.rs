@@ -10,9 +10,10 @@ use stor_api::objects::{
 };
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::{ChangeTenant, DeleteTenant, NewToken, SetCeiling, StoredTenantSpec};
+use stor_catalogue::ceiling::SetCeiling;
+use stor_catalogue::enrollment::NewToken;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::tenant;
+use stor_catalogue::tenant::{self, ChangeTenant, DeleteTenant, StoredTenantSpec};
 use stor_cluster::cluster::{Context, ReadView};
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};

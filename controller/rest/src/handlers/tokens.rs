@@ -10,11 +10,9 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{Audited, NewToken, Page, Token, TokenDetails, TokenRequest, TokenRole};
 use stor_api::problem::Problem;
-use stor_catalogue::Action;
-use stor_catalogue::api_token::{self, ApiToken, NewApiToken, Role};
-use stor_catalogue::audit;
-use stor_catalogue::command::DeleteApiToken;
+use stor_catalogue::api_token::{self, ApiToken, DeleteApiToken, NewApiToken, Role};
 use stor_catalogue::source_network::Network;
+use stor_catalogue::{Action, audit};
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 

@@ -11,13 +11,13 @@ use serde::Deserialize;
 use stor_api::objects::{Deletion, Page, Tombstone, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::command::{
-    DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, ForcedDelete, Purpose,
-};
-use stor_catalogue::load;
+use stor_catalogue::attachment::Purpose;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
-use stor_catalogue::{Action, Rejected, row};
+use stor_catalogue::volume::{
+    DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, ForcedDelete, Volume,
+};
+use stor_catalogue::{Action, Rejected, replica};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_volume;
 use stor_decisions::recovery;
@@ -54,7 +54,7 @@ pub(super) struct DeleteOptions {
 /// Returns the command, and the dry-run steps for the snapshots that it deletes.
 async fn draft(
     view: &mut ReadView,
-    row: &row::Volume,
+    row: &Volume,
     options: DeleteOptions,
     expect: Option<u64>,
     absent: bool,
@@ -136,7 +136,7 @@ pub(super) async fn delete(
 }
 
 /// Whether a user has attached the volume. A maintenance attachment does not prevent a deletion.
-fn is_attached(row: &row::Volume) -> bool {
+fn is_attached(row: &Volume) -> bool {
     let by_user = row
         .attachment
         .as_ref()
@@ -218,7 +218,7 @@ async fn force_delete(
         match ctx.propose(action).await? {
             Ok(_) => {
                 let mut view = ctx.read_view().await?;
-                let pending = load::tombstones(view.rows(), None).await?;
+                let pending = replica::tombstones(view.rows(), None).await?;
                 let deletion = Deletion {
                     name,
                     id: row.row.volume.to_string(),
@@ -245,7 +245,7 @@ async fn force_delete(
 }
 
 /// Rejects the deletion, even with force, of a volume whose data may be newer than the catalogue.
-fn reject_if_catalogue_stale(row: &row::Volume, view: &ReadView) -> Result<(), Failure> {
+fn reject_if_catalogue_stale(row: &Volume, view: &ReadView) -> Result<(), Failure> {
     match recovery::stale_reason(row, &view.observations) {
         Some(reason) => Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}."))),
         None => Ok(()),
@@ -254,7 +254,7 @@ fn reject_if_catalogue_stale(row: &row::Volume, view: &ReadView) -> Result<(), F
 
 /// Rejects a forced delete of a volume that is attached on an online node. Force only overrides offline
 /// nodes; the user must detach first.
-fn reject_if_attached(row: &row::Volume, view: &ReadView) -> Result<(), Failure> {
+fn reject_if_attached(row: &Volume, view: &ReadView) -> Result<(), Failure> {
     let mut attachments = status::user_attachments(row, &view.observations).into_iter();
     let is_used = |node: &str| view.observations.online(node) && !row.fenced.contains_key(node);
     let Some(attachment) = attachments.find(|attachment| is_used(&attachment.node)) else {
@@ -269,7 +269,7 @@ fn reject_if_attached(row: &row::Volume, view: &ReadView) -> Result<(), Failure>
         .remedy(format!("detach it from {node} first")))
 }
 
-fn forced(row: &row::Volume, view: &ReadView) -> ForcedDelete {
+fn forced(row: &Volume, view: &ReadView) -> ForcedDelete {
     let allocated = row.row.replicas.iter().filter_map(|(replica, member)| {
         let node_report = view.observations.last(&member.node)?;
         let report = node_report.replicas.get(&(row.row.volume, *replica))?;
@@ -282,7 +282,7 @@ fn forced(row: &row::Volume, view: &ReadView) -> ForcedDelete {
 }
 
 /// Returns the dry-run steps of a forced delete.
-fn steps(row: &row::Volume, view: &ReadView) -> Vec<String> {
+fn steps(row: &Volume, view: &ReadView) -> Vec<String> {
     let mut steps = Vec::new();
     for attachment in status::user_attachments(row, &view.observations) {
         steps.push(format!(
@@ -315,7 +315,7 @@ pub(super) async fn tombstones(
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let rows = load::tombstones(view.rows(), list.node.as_deref()).await?;
+    let rows = replica::tombstones(view.rows(), list.node.as_deref()).await?;
     let pending = rows
         .iter()
         .filter(|row| list.volume.as_ref().is_none_or(|name| *name == row.name))

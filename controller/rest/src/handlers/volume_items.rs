@@ -1,8 +1,7 @@
 //! Lists of items that belong to volumes, such as replicas. A page loads only the volumes that it needs.
 
 use serde::Serialize;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_volume;
 use stor_decisions::observed::Observations;
@@ -28,16 +27,16 @@ impl<T: Serialize> Items<T> {
     /// Returns the requested page of the items that the caller may see.
     pub(super) async fn list(&self, ctx: &Context, list: &ListParams) -> HandlerResult {
         let mut view = ctx.read_view().await?;
-        let mut after = load::volume_of_key(&list.after).to_owned();
+        let mut after = volume::volume_of_key(&list.after).to_owned();
         let (mut rows, mut is_last) = match (&list.volume, &list.node) {
             (Some(volume), _) => (vec![require_volume(&mut view, volume).await?], true),
             (None, Some(node)) => (
-                load::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?,
+                volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?,
                 true,
             ),
             // The previous page may have ended among the items of this volume.
             (None, None) => (
-                Vec::from_iter(load::volume_named(view.rows(), &after).await?),
+                Vec::from_iter(volume::volume_named(view.rows(), &after).await?),
                 false,
             ),
         };
@@ -66,7 +65,7 @@ impl<T: Serialize> Items<T> {
                 None if self.needs_attachment => VolumeFilter::AttachedPage { after: &after, limit },
                 None => VolumeFilter::Page { after: &after, limit },
             };
-            rows = load::volumes_matching(view.rows(), which).await?;
+            rows = volume::volumes_matching(view.rows(), which).await?;
             is_last = (rows.len() as u64) < limit;
             after = rows.last().map_or(after, |row| row.name.clone());
         }

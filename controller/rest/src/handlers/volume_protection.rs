@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use stor_api::objects::VolumeDetails;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::ProtectVolume;
+use stor_catalogue::volume::ProtectVolume;
 
 use super::volumes::show_volume;
 use crate::extract::{MutationOptions, ObjectChange};

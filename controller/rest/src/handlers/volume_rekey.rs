@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use stor_api::objects::{Rekey, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::RekeyVolume;
+use stor_catalogue::volume::RekeyVolume;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_format::check_wrapped_key;
 

@@ -5,7 +5,8 @@ use axum::http::StatusCode;
 use stor_api::objects::{ChecksumChange, ReplicaCountChange, VolumeChange, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::{CancelResize, SetChecksums};
+use stor_catalogue::checksums::SetChecksums;
+use stor_catalogue::volume::CancelResize;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::{checksums, replica_count, volume_update};
 

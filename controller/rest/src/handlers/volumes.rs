@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use stor_api::objects::{Page, Replica, VolumeDetails, VolumeRequest};
 use stor_api::problem::Problem;
 use stor_catalogue::Outcome;
-use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::volume::{self, VolumeFilter};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::operations::{Done, volume_create};
@@ -51,7 +51,7 @@ pub(super) async fn list(
             (None, Some(tenant)) => VolumeFilter::TenantPage { tenant, after, limit },
             (None, None) => VolumeFilter::Page { after, limit },
         };
-        let mut rows = load::volumes_matching(view.rows(), which).await?;
+        let mut rows = volume::volumes_matching(view.rows(), which).await?;
         let has_more = list.node.is_none() && rows.len() as u64 == limit;
         rows.retain(|row| row.name > last && (tenant.is_none() || row.spec.tenant.as_deref() == tenant));
         let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;

@@ -6,7 +6,7 @@ use serde_json::json;
 use stor_api::objects::{Page, Webhook, WebhookDelivery, WebhookSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load, webhook};
+use stor_catalogue::{Action, cluster, webhook};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::webhook::{deliver, message, validate};
 
@@ -83,7 +83,7 @@ pub(super) async fn send_test(
     if options.dry_run {
         return Ok(plan(vec![step], Vec::new()));
     }
-    let id = load::cluster_id(ctx.read_view().await?.rows())
+    let id = cluster::cluster_id(ctx.read_view().await?.rows())
         .await?
         .unwrap_or_default()
         .to_string();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use stor_api::objects::{
     Check, Health, Schedule, ScheduleState, Severity, Status, TargetState, Volume, VolumeState,
 };
-use stor_catalogue::load;
+use stor_catalogue::{event, node, volume};
 use stor_cluster::cluster::{Cluster, ClusterError, ReadView};
 use stor_cluster::operations::target;
 use stor_decisions::observed::Observations;
@@ -39,8 +39,8 @@ pub(crate) async fn of_controller(
     let leadership = cluster.raft.leadership().borrow().clone();
     let applied = *cluster.raft.applied().borrow();
     let mut view = cluster.local_read_view().await?;
-    let (volumes, replicas) = load::counts(view.rows()).await?;
-    let event = load::last_event(view.rows()).await?;
+    let (volumes, replicas) = volume::counts(view.rows()).await?;
+    let event = event::last_event(view.rows()).await?;
     let mut page = Page::default();
     for (metric, value) in [
         (metric::IS_LEADER, u64::from(leadership.is_self)),
@@ -71,7 +71,7 @@ pub(crate) async fn of_leader(
     schedules: &[Schedule],
 ) -> Result<String, ClusterError> {
     // The nodes come from the catalogue, because a new leader has no report from a node that is down.
-    let nodes = load::nodes(view.rows()).await?;
+    let nodes = node::nodes(view.rows()).await?;
     let targets = target::summaries(&mut view).await?;
     let observed = view.end();
     let own = nodes.iter().filter(|row| row.tenant.is_none());

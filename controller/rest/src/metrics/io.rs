@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use stor_catalogue::row;
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::{EngineCounters, EngineStatus, LatencyHistogram, ReplicaCounters};
 
@@ -65,7 +65,7 @@ impl Engine<'_> {
 
 /// Returns the engines of a volume that measure latency. Those of release 0.1.0 do not. Nodes and replicas
 /// are taken from the catalogue, so that a report cannot add series.
-pub(super) fn engines<'a>(row: &'a row::Volume, observed: &'a Observations) -> Vec<Engine<'a>> {
+pub(super) fn engines<'a>(row: &'a Volume, observed: &'a Observations) -> Vec<Engine<'a>> {
     let engine = |node: &'a str, status: Option<&'a EngineStatus>| {
         let counters = status?.counters.as_ref()?;
         let engine = Engine {

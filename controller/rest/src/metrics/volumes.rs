@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use stor_api::objects::{Counters, Mirror, MirrorState, ReplicaState, Volume};
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::row;
+use stor_catalogue::node;
+use stor_catalogue::volume::{self, VolumeFilter};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::mirror;
 use stor_decisions::observed::Observations;
@@ -33,7 +33,7 @@ pub(super) struct VolumeSample<'a> {
 }
 
 impl<'a> VolumeSample<'a> {
-    fn new(row: &'a row::Volume, observed: &'a Observations, coverage: &Coverage) -> Self {
+    fn new(row: &'a volume::Volume, observed: &'a Observations, coverage: &Coverage) -> Self {
         let volume = coverage.details(row, observed);
         let replicas = &volume.replicas;
         let attachment = volume.attachments.first();
@@ -82,8 +82,8 @@ pub(super) fn resync_remaining(volume: &Volume) -> u64 {
 pub(crate) async fn page(ctx: &Context) -> Result<String, Failure> {
     let mut view = ctx.read_view().await?;
     let which = ctx.tenant().map_or(VolumeFilter::All, VolumeFilter::Tenant);
-    let rows = load::volumes_matching(view.rows(), which).await?;
-    let mut nodes = load::nodes(view.rows()).await?;
+    let rows = volume::volumes_matching(view.rows(), which).await?;
+    let mut nodes = node::nodes(view.rows()).await?;
     nodes.retain(|row| view.may_see(row.tenant.as_ref()));
     let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
     let mut mirrors = mirror::summaries(&mut view).await?;

@@ -9,9 +9,10 @@ use futures_util::future::BoxFuture;
 use stor_api::name;
 use stor_api::objects::{Mirror, MirrorSpec, RestoreSpec};
 use stor_backup::{Query, Record};
-use stor_catalogue::command::{CreateMirror, NewVolume};
+use stor_catalogue::mirror::{self, CreateMirror};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load, mirror, schedule, tenant};
+use stor_catalogue::volume::NewVolume;
+use stor_catalogue::{Action, cluster, schedule, tenant};
 use stor_decisions::status;
 use stor_replication::ids::VolumeId;
 
@@ -35,7 +36,7 @@ pub fn summaries(view: &mut ReadView) -> BoxFuture<'_, Result<Vec<Mirror>>> {
     Box::pin(async move {
         let rows = mirror::with_volumes(view.rows()).await?;
         let schedules = schedule::schedules(view.rows()).await?;
-        let remotes = stor_catalogue::backup::remotes(view.rows()).await?;
+        let remotes = stor_catalogue::remote::remotes(view.rows()).await?;
         let now = jiff::Timestamp::now();
         Ok(rows
             .iter()
@@ -87,7 +88,7 @@ async fn find_source(ctx: &Context, spec: &MirrorSpec) -> Result<Record> {
             }
         }
     }
-    let own = load::cluster_id(ctx.read_view().await?.rows()).await?;
+    let own = cluster::cluster_id(ctx.read_view().await?.rows()).await?;
     if newest.keys().any(|(cluster, _)| Some(*cluster) != own) {
         newest.retain(|(cluster, _), _| Some(*cluster) != own);
     }

@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::MirrorSwitch;
-use stor_catalogue::backup;
-use stor_catalogue::command::Switch;
-use stor_catalogue::load::{self, VolumeFilter};
-use stor_catalogue::mirror::{self, MAX_MIRRORS, Mirror};
+use stor_catalogue::mirror::{self, MAX_MIRRORS, Mirror, Switch};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::schedule::{self, Schedule};
+use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
 
 use super::conflict;
 use crate::cluster::ReadView;
@@ -44,7 +42,7 @@ pub(super) async fn select(
     }
     if request.names.is_empty() {
         let by_id: BTreeMap<_, _> = mirrors.iter().map(|(one, _)| (one.volume, one)).collect();
-        volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+        volumes = volume::volumes_matching(view.rows(), VolumeFilter::All).await?;
         volumes.retain(|volume| {
             let mirror = by_id.get(&volume.row.volume.0).copied();
             (mirror.is_some() || !is_promotion) && matches(request, volume, mirror, &schedules)
@@ -60,7 +58,7 @@ pub(super) async fn select(
         1..=MAX_MIRRORS => {}
         _ => return Err(too_many()),
     }
-    let remotes = backup::remotes(view.rows()).await?;
+    let remotes = remote::remotes(view.rows()).await?;
     let mut selected = Vec::new();
     for volume in volumes {
         let mut mirror = match mirror::of(view.rows(), volume.row.volume).await? {
@@ -120,7 +118,7 @@ fn matches(request: &MirrorSwitch, volume: &Volume, mirror: Option<&Mirror>, sch
 }
 
 /// The remote of a volume's schedules, or else that of the cluster.
-fn only_remote(volume: &Volume, schedules: &[Schedule], remotes: &[backup::Remote]) -> Result<String> {
+fn only_remote(volume: &Volume, schedules: &[Schedule], remotes: &[Remote]) -> Result<String> {
     let mut names: BTreeSet<_> = schedules
         .iter()
         .filter(|one| one.covers_volume(volume))

@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use futures_util::future::{BoxFuture, join_all};
 use stor_api::objects::{MirrorSwitch, Plan};
 use stor_backup::{Record, lineage};
-use stor_catalogue::command::{Switch, SwitchMirrors, SwitchedVolume};
-use stor_catalogue::mirror::Mirror;
-use stor_catalogue::{Action, Outcome, load, snapshot};
+use stor_catalogue::mirror::{Mirror, Switch, SwitchMirrors, SwitchedVolume};
+use stor_catalogue::{Action, Outcome, cluster, snapshot};
 use stor_decisions::mirror::{can_rejoin, final_backup};
 use uuid::Uuid;
 
@@ -70,7 +69,7 @@ async fn draft(
     switch: Switch,
 ) -> Result<(SwitchMirrors, Vec<String>)> {
     let mut view = ctx.read_view().await?;
-    let cluster = load::cluster_id(view.rows()).await?.unwrap_or_default();
+    let cluster = cluster::cluster_id(view.rows()).await?.unwrap_or_default();
     let mut command = SwitchMirrors {
         id: Uuid::now_v7(),
         switch,

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use stor_api::name;
 use stor_api::objects::{self, Secret, TargetChange, TargetProtocol, TargetSpec};
-use stor_catalogue::command::{ChangeTarget, MoveTarget, StoredTargetSpec};
-use stor_catalogue::row::{Node, Volume};
-use stor_catalogue::target::{self, Target, TargetPhase};
-use stor_catalogue::{Action, Kind, Outcome, load};
+use stor_catalogue::node::{self, Node};
+use stor_catalogue::target::{self, ChangeTarget, MoveTarget, StoredTargetSpec, Target, TargetPhase};
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, Kind, Outcome};
 use stor_decisions::status;
 use stor_decisions::target::Facts;
 
@@ -30,10 +30,10 @@ struct Rows {
 
 impl Rows {
     async fn load(view: &mut ReadView, target: Target) -> Result<Self> {
-        let volume = load::volume(view.rows(), target.spec.volume).await?;
+        let volume = volume::volume(view.rows(), target.spec.volume).await?;
         Ok(Self {
             volume: volume.ok_or_else(|| OperationError::not_found(Kind::Target, &target.spec.name))?,
-            nodes: load::nodes(view.rows()).await?,
+            nodes: node::nodes(view.rows()).await?,
             target,
         })
     }
@@ -66,7 +66,7 @@ pub async fn summaries(view: &mut ReadView) -> sqlx::Result<Vec<objects::Target>
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    let (nodes, observed) = (&load::nodes(view.rows()).await?, &view.observations);
+    let (nodes, observed) = (&node::nodes(view.rows()).await?, &view.observations);
     Ok(all
         .iter()
         .map(|(target, volume)| {

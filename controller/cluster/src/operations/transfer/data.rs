@@ -4,7 +4,7 @@ use futures_util::future::{BoxFuture, join_all};
 use stor_api::size::BLOCK;
 use stor_api::transfer::{MAX_CHUNK_BYTES, chunk_checksum};
 use stor_catalogue::snapshot::{self, SnapshotPhase};
-use stor_catalogue::{load, row};
+use stor_catalogue::volume::{self, Volume};
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::readers;
 use stor_proto::Features;
@@ -26,9 +26,9 @@ pub fn write<'a>(
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let (transfer, mut view) = open(ctx, id).await?;
-        let volume = load::volume(view.rows(), transfer.volume).await?;
+        let volume = volume::volume(view.rows(), transfer.volume).await?;
         let observed = view.end();
-        let is_open = |volume: &row::Volume| {
+        let is_open = |volume: &Volume| {
             transfer.imports(volume.row.volume) && transfer.checksum.is_none() && volume.is_importing()
         };
         let volume = volume.filter(is_open).ok_or_else(|| {
@@ -82,7 +82,7 @@ pub fn read<'a>(ctx: &'a Context, id: &'a str, offset: u64, length: u64) -> BoxF
             )
         })?;
         check_range(offset, length, snapshot.size)?;
-        let volume = load::volume(view.rows(), snapshot.volume).await?;
+        let volume = volume::volume(view.rows(), snapshot.volume).await?;
         let addresses = snapshot_sources::addresses(view.rows(), &snapshot).await?;
         let (observed, cluster) = (view.end(), ctx.cluster());
         let _permit = admit(ctx)?;

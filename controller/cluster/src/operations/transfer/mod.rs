@@ -13,13 +13,12 @@ use stor_api::transfer::{
     self as api, ExportRequest, IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, ImportRequest, ImportSummary,
     TransferState, is_padded,
 };
-use stor_catalogue::command::{EndTransfer, FinishImport, NewSnapshot, StartExport, StartImport};
 use stor_catalogue::feature_version::VOLUME_FORMATS;
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::row::{Volume, VolumePhase};
-use stor_catalogue::snapshot::{self, SnapshotPhase};
-use stor_catalogue::transfer::{self, Transfer};
-use stor_catalogue::{Action, Rejected, load};
+use stor_catalogue::snapshot::{self, NewSnapshot, SnapshotPhase};
+use stor_catalogue::transfer::{self, EndTransfer, FinishImport, StartExport, StartImport, Transfer};
+use stor_catalogue::volume::{self, Volume, VolumePhase};
+use stor_catalogue::{Action, Rejected, cluster};
 use stor_decisions::observed::Observations;
 use stor_decisions::{placement, recovery, status};
 use stor_proto::Features;
@@ -60,7 +59,7 @@ fn parse_id(id: &str) -> Result<Uuid> {
 
 /// Names an unfinished upgrade as the cause, before a placement fails on the old satellites.
 async fn require_support(ctx: &Context, volume: &str) -> Result<()> {
-    if load::feature_version(ctx.read_view().await?.rows()).await? >= VOLUME_FORMATS {
+    if cluster::feature_version(ctx.read_view().await?.rows()).await? >= VOLUME_FORMATS {
         return Ok(());
     }
     let state = "cannot be imported or exported until every controller is upgraded".to_owned();
@@ -75,7 +74,7 @@ async fn require_support(ctx: &Context, volume: &str) -> Result<()> {
 async fn free_name(ctx: &Context, id: Uuid, name: &str, options: Options) -> Result<()> {
     let cluster = ctx.cluster();
     let mut view = ctx.read_view().await?;
-    let found = load::volume_named(view.rows(), name).await?;
+    let found = volume::volume_named(view.rows(), name).await?;
     let Some(volume) = found.filter(|volume| view.may_see(volume.spec.tenant.as_ref())) else {
         return Ok(());
     };
@@ -170,7 +169,7 @@ pub fn renew<'a>(ctx: &'a Context, id: &'a str) -> BoxFuture<'a, Result<api::Tra
         let (transfer, mut view) = open(ctx, id).await?;
         let mut shown = api::Transfer::default();
         shown.id = transfer.id.to_string();
-        let volume = load::volume(view.rows(), transfer.volume).await?;
+        let volume = volume::volume(view.rows(), transfer.volume).await?;
         let Some(volume) = volume.filter(|volume| volume.phase != VolumePhase::Deleting) else {
             (shown.state, shown.reason) = (TransferState::Failed, "the volume was deleted".to_owned());
             return Ok(shown);

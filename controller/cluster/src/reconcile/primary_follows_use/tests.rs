@@ -2,8 +2,7 @@ use std::sync::Arc;
 
 use DeviceUse::{Idle, Open, Unspecified};
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
-use stor_catalogue::command::{ChangeSecondary, Detach, SecondaryChange};
-use stor_catalogue::row::FencedAttachment;
+use stor_catalogue::attachment::{ChangeSecondary, Detach, FencedAttachment, SecondaryChange};
 use stor_proto::satellite::{EngineActivity, EngineStatus, ReplicaStatus, Status, StatusDelta, StatusKey};
 
 use super::super::multi_attach;

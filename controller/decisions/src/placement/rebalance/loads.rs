@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::row::Volume;
+use stor_catalogue::volume::Volume;
 use stor_replication::ids::ReplicaId;
 
 use crate::observed::Observations;

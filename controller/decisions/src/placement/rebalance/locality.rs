@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use stor_api::objects::LocalityStatus;
-use stor_catalogue::command::{PlaceReplica, Purpose, StoredClassSpec};
-use stor_catalogue::row::Volume;
+use stor_catalogue::attachment::Purpose;
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::replica::PlaceReplica;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::DeviceUse;
 use stor_replication::ids::{Epoch, ReplicaId, VolumeId};
 use stor_replication::volume_row::SyncState;

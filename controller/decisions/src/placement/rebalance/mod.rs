@@ -13,8 +13,8 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{Placement, StoredClassSpec};
-use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::volume::{Placement, Volume, VolumePhase};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{MAX_REPLICAS, SyncState};

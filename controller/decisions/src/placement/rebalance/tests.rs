@@ -215,7 +215,7 @@ fn rebalance_respects_every_placement_rule() {
             affinity: None,
             scrub_days: None,
             sector_size: None,
-            timeouts: stor_catalogue::command::ClassTimeouts::default(),
+            timeouts: stor_catalogue::class::ClassTimeouts::default(),
             locality: false,
             checksums: None,
         };

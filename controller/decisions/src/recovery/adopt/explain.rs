@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use stor_catalogue::command::Adoption;
-use stor_catalogue::row::Volume;
+use stor_catalogue::recovery::Adoption;
+use stor_catalogue::volume::Volume;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{ReplicaId, VolumeId};
 

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row::{Attachment, ReplicaLocation};
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::replica::ReplicaLocation;
 use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
 use stor_replication::ids::{Lineage, Milestone};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};

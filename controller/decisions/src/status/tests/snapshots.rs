@@ -1,6 +1,6 @@
 //! Tests of the status of snapshots and snapshot replicas.
 
-use stor_catalogue::command::EvacuationMode;
+use stor_catalogue::node::EvacuationMode;
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplicaPhase};
 use stor_proto::satellite::{SnapshotReplicaState, SnapshotReplicaStatus};
 

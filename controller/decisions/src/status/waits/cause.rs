@@ -1,6 +1,6 @@
 //! Causes of overdue operations. Each cause has its own health code and remedy.
 
-use stor_catalogue::row;
+use stor_catalogue::volume::Volume;
 use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::{EngineState, FaultKind};
 use stor_replication::ids::ReplicaId;
@@ -67,7 +67,7 @@ pub(super) enum Cause {
 }
 
 /// Returns the causes of an operation's wait. The result is never empty.
-pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observations) -> Vec<Cause> {
+pub(super) fn find(row: &Volume, operation: &Operation, observed: &Observations) -> Vec<Cause> {
     let of = |id: ReplicaId| of_replica(row, id, observed);
     // A slow replica delays an operation, but does not stop it.
     let in_sync_causes = || {
@@ -119,7 +119,7 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observat
     causes
 }
 
-fn of_engine(row: &row::Volume, node: &str, observed: &Observations) -> Option<Cause> {
+fn of_engine(row: &Volume, node: &str, observed: &Observations) -> Option<Cause> {
     if !observed.online(node) {
         return Some(Cause::NodeOffline {
             node: node.to_owned(),
@@ -141,7 +141,7 @@ fn of_engine(row: &row::Volume, node: &str, observed: &Observations) -> Option<C
     }
 }
 
-fn of_delay(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
+fn of_delay(row: &Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let delay = engine(row, observed)?
         .resync_delays
         .iter()
@@ -160,7 +160,7 @@ fn of_state_directory(node: &str, observed: &Observations) -> Option<Cause> {
     })
 }
 
-fn of_growth(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
+fn of_growth(row: &Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
     let report = observed.replica(&node, row.row.volume, id)?;
     let error = report.grow_error.clone();
@@ -168,7 +168,7 @@ fn of_growth(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Optio
 }
 
 /// Returns the cause found in the report of the replica's own node.
-fn of_node(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
+fn of_node(row: &Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
     if !observed.online(&node) {
         return Some(Cause::NodeOffline { node });
@@ -194,7 +194,7 @@ fn of_node(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
 
 /// Returns the cause that the volume's engine reports for a replica, unless the replica's node has a more
 /// specific one.
-fn of_replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
+fn of_replica(row: &Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
     let local = of_node(row, id, observed);
     let fault_of = |id: ReplicaId| {
@@ -246,7 +246,7 @@ fn of_replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Opti
     }
 }
 
-fn other_reason(row: &row::Volume, operation: &Operation, observed: &Observations) -> String {
+fn other_reason(row: &Volume, operation: &Operation, observed: &Observations) -> String {
     let given = match operation {
         Operation::Io(node) | Operation::Attach(node) | Operation::Detach(node) => {
             let mut attachments = user_attachments(row, observed).into_iter();
@@ -347,7 +347,7 @@ impl Cause {
         }
     }
 
-    pub(super) fn remedy(&self, row: &row::Volume, operation: &Operation) -> String {
+    pub(super) fn remedy(&self, row: &Volume, operation: &Operation) -> String {
         let name = &row.name;
         let move_command = |node: &str| format!("storctl replica move {name} --from {node}");
         let remedy = match self {

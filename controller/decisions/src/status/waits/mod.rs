@@ -6,7 +6,8 @@ mod cause;
 use std::time::{Duration, Instant};
 
 use stor_api::objects::{AttachmentState, Check, Severity, VolumeState};
-use stor_catalogue::row::{self, ReplicaPhase, VolumePhase};
+use stor_catalogue::replica::ReplicaPhase;
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_proto::satellite::{EngineStatus, ReplicaState};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
@@ -19,12 +20,7 @@ use crate::wait_clock::{OVERDUE_AFTER, Operation, Overdue, Pending, WaitClock};
 use cause::Cause;
 
 /// Updates the wait clock with the pending operations of all volumes and returns the overdue ones.
-pub fn scan_waits(
-    clock: &mut WaitClock,
-    rows: &[row::Volume],
-    observed: &Observations,
-    now: Instant,
-) -> Overdue {
+pub fn scan_waits(clock: &mut WaitClock, rows: &[Volume], observed: &Observations, now: Instant) -> Overdue {
     let all = rows.iter().flat_map(|row| {
         pending(row, observed)
             .into_iter()
@@ -43,23 +39,23 @@ pub fn scan_waits(
 }
 
 /// Returns the status of the engine that serves the volume.
-fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
+fn engine<'a>(row: &Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
 }
 
 /// Returns the status of the volume's engine on `node`, whether it is the primary or a secondary.
-fn engine_on<'a>(row: &row::Volume, node: &str, observed: &'a Observations) -> Option<&'a EngineStatus> {
+fn engine_on<'a>(row: &Volume, node: &str, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.node(node)?.engines.get(&row.row.volume)
 }
 
 /// What keeps a replica whose replacement is in sync from being removed.
-fn held_move(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Objection> {
+fn held_move(row: &Volume, id: ReplicaId, observed: &Observations) -> Option<Objection> {
     row.replaced(&row.row).get(&id)?;
     let stays: Vec<_> = row.row.in_sync().filter(|member| *member != id).collect();
     verdict::objection(row, &stays, &[id], observed)
 }
 
-fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
+fn pending(row: &Volume, observed: &Observations) -> Vec<Pending> {
     let timed = |operation, progress| Pending {
         operation,
         progress,
@@ -154,7 +150,7 @@ pub(super) struct Wait {
 
 /// Returns the volume's operations that are overdue and still pending. Each cause is listed once, with its
 /// most urgent operation.
-pub(super) fn overdue(row: &row::Volume, observed: &Observations) -> Vec<Wait> {
+pub(super) fn overdue(row: &Volume, observed: &Observations) -> Vec<Wait> {
     let Some(operations) = observed.overdue.volumes.get(&row.row.volume) else {
         return Vec::new();
     };
@@ -178,7 +174,7 @@ pub(super) fn overdue(row: &row::Volume, observed: &Observations) -> Vec<Wait> {
 }
 
 impl Wait {
-    fn describe(&self, row: &row::Volume) -> String {
+    fn describe(&self, row: &Volume) -> String {
         let node_of = |id: &ReplicaId| row.row.replicas.get(id).map_or("?", |member| &member.node);
         let subject = match &self.operation {
             Operation::Io(node) => format!("I/O on {node}"),
@@ -197,7 +193,7 @@ impl Wait {
         )
     }
 
-    pub(super) fn remedy(&self, row: &row::Volume) -> String {
+    pub(super) fn remedy(&self, row: &Volume) -> String {
         if let (Operation::Detach(node), Cause::SystemError { .. }) = (&self.operation, &self.cause) {
             return format!(
                 "unmount or close the device on {node}, or keep it: storctl volume detach {} --node {node} --cancel",
@@ -219,7 +215,7 @@ impl Wait {
 
 /// Adjusts a volume's state and reason for its overdue operations.
 pub(super) fn adjust(
-    row: &row::Volume,
+    row: &Volume,
     observed: &Observations,
     (state, reason): (VolumeState, String),
 ) -> (VolumeState, String) {
@@ -254,7 +250,7 @@ pub(super) fn adjust(
     (state, reasons.join("; "))
 }
 
-pub(super) fn checks(rows: &[row::Volume], observed: &Observations) -> Vec<Check> {
+pub(super) fn checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for row in rows {
         for wait in overdue(row, observed) {

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::{PlaceReplica, Purpose};
-use stor_catalogue::row::Attachment;
+use stor_catalogue::attachment::{Attachment, Purpose};
+use stor_catalogue::replica::PlaceReplica;
 use stor_proto::satellite::{DeviceUse, EngineStatus};
 use stor_replication::ids::ReplicaId;
 

@@ -1,0 +1,129 @@
+//! The context in which one command is applied, and the ways in which that can fail.
+
+use futures_util::future::BoxFuture;
+use sqlx::SqliteConnection;
+
+use crate::db::{Arguments, Query, query};
+use crate::feature_version::NEWEST;
+use crate::outcome::{Object, Outcome, Rejected};
+
+/// The reason why a command was not applied.
+pub(crate) enum ApplyError {
+    Rejected(Box<Rejected>),
+    Database(sqlx::Error),
+}
+
+impl From<Rejected> for ApplyError {
+    fn from(rejected: Rejected) -> Self {
+        Self::Rejected(Box::new(rejected))
+    }
+}
+
+impl From<sqlx::Error> for ApplyError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Database(error)
+    }
+}
+
+/// The rejections of a command for this object; see [`Rejected`].
+impl Object {
+    pub(crate) fn not_found(&self) -> ApplyError {
+        let object = self.clone();
+        Rejected::NotFound { object }.into()
+    }
+
+    pub(crate) fn exists(&self, difference: impl Into<String>) -> ApplyError {
+        let (object, difference) = (self.clone(), difference.into());
+        Rejected::Exists { object, difference }.into()
+    }
+
+    pub(crate) fn in_use(&self, by: impl Into<String>) -> ApplyError {
+        let (object, by) = (self.clone(), by.into());
+        Rejected::InUse { object, by }.into()
+    }
+
+    pub(crate) fn wrong_state(&self, state: impl Into<String>) -> ApplyError {
+        let (object, state) = (self.clone(), state.into());
+        Rejected::State { object, state }.into()
+    }
+
+    pub(crate) fn over_quota(&self, reason: String) -> ApplyError {
+        let object = self.clone();
+        Rejected::Quota { object, reason }.into()
+    }
+}
+
+pub(crate) type ApplyResult<T = Outcome> = Result<T, ApplyError>;
+
+/// The context in which one command is applied.
+pub(crate) struct Apply<'a> {
+    pub conn: &'a mut SqliteConnection,
+    /// The cluster feature version; see [`crate::feature_version`].
+    pub feature_version: u32,
+    pub index: u64,
+    pub at: &'a str,
+    pub dry_run: bool,
+    /// The tenant that issued the command, if any. Only its objects are visible.
+    pub tenant: Option<&'a str>,
+}
+
+impl Apply<'_> {
+    /// Rejects a command that not every controller supports yet.
+    pub(crate) fn require_feature_version(&self, version: u32, object: &Object) -> ApplyResult<()> {
+        if self.feature_version >= version {
+            return Ok(());
+        }
+        Err(Rejected::until_upgraded(object.clone()).into())
+    }
+
+    /// Runs a statement that changes rows.
+    pub(crate) fn run(
+        &mut self,
+        statement: &'static str,
+        arguments: impl Arguments,
+    ) -> BoxFuture<'_, ApplyResult<()>> {
+        self.execute(query(statement, arguments))
+    }
+
+    /// The part of [`Self::run`] that is compiled only once.
+    fn execute(&mut self, query: Query) -> BoxFuture<'_, ApplyResult<()>> {
+        Box::pin(async move { Ok(query.execute(self.conn).await.map(drop)?) })
+    }
+}
+
+/// Formats a count with its noun: "1 pool", "3 pools".
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    if number == 1 {
+        format!("1 {noun}")
+    } else {
+        format!("{number} {noun}s")
+    }
+}
+
+/// The error for an unsupported feature version. It stops the controller, which would otherwise apply
+/// commands differently from the others.
+pub(crate) fn unsupported_version(version: u32) -> sqlx::Error {
+    let message = format!(
+        "the cluster uses feature version {version}, but this controller only supports up to {NEWEST}: \
+         upgrade this controller"
+    );
+    sqlx::Error::Decode(message.into())
+}
+
+pub(crate) fn stale_placement(reason: impl Into<String>) -> ApplyError {
+    let reason = reason.into();
+    Rejected::PlacementStale { reason }.into()
+}
+
+/// Optimistic concurrency control: rejects the command if the object's revision is not the expected one.
+pub(crate) fn expect_revision(object: &Object, expect: Option<u64>, current: u64) -> ApplyResult<()> {
+    match expect {
+        Some(expected) if expected != current => Err(Rejected::Revision {
+            object: object.clone(),
+            expected,
+            current,
+        }
+        .into()),
+        _ => Ok(()),
+    }
+}

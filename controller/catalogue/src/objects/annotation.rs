@@ -1,0 +1,317 @@
+//! Annotations: JSON documents that clients store for objects, and that Stor does not interpret.
+//!
+//! The object need not exist. Triggers delete an annotation with its object or its tenant, so no command that
+//! removes an object has to know about annotations.
+
+use serde::{Deserialize, Serialize};
+use sqlx::SqliteConnection;
+
+use crate::context::{Apply, ApplyResult, expect_revision};
+use crate::db::{Json, Loading, from_columns, query, statements, words};
+use crate::feature_version::ANNOTATIONS;
+use crate::outcome::{Kind, Object, Outcome};
+
+/// A page ends with the annotation that reaches this size.
+const MAX_PAGE_BYTES: u64 = 4 << 20;
+/// What an annotation counts in addition to its value, so that the size limits also bound the number of rows.
+const ROW_OVERHEAD_BYTES: u64 = 512;
+/// Maximum total size of the annotations of one tenant.
+const MAX_TENANT_BYTES: u64 = 16 << 20;
+/// Maximum total size of the annotations without a tenant.
+const MAX_CLUSTER_BYTES: u64 = 256 << 20;
+
+statements! {
+    /// `?3` is the tenant that reads, or NULL.
+    ANNOTATION = "SELECT name, tenant, keep, created, revision, bytes, value FROM annotations \
+        WHERE kind = ?1 AND name = ?2 AND (?3 IS NULL OR tenant = ?3 OR kind IN ('class', 'pool') \
+        OR (kind = 'node' AND EXISTS (SELECT 1 FROM nodes n WHERE n.name = ?2 AND n.tenant = ?3)))";
+    /// The second parameter is a JSON list of names.
+    LISTED_ANNOTATIONS = "SELECT name, tenant, keep, created, revision, bytes, value FROM annotations \
+        WHERE kind = ? AND name IN (SELECT j.value FROM json_each(?) j) ORDER BY name";
+    ANNOTATION_SIZES = "SELECT name, bytes FROM annotations WHERE kind = ? AND name > ? ORDER BY name LIMIT ?";
+    TENANT_ANNOTATION_SIZES = "SELECT name, bytes FROM annotations WHERE tenant = ? AND kind = ? AND name > ? \
+        ORDER BY name LIMIT ?";
+    TENANT_NODE_ANNOTATION_SIZES = "SELECT a.name, a.bytes FROM annotations a JOIN nodes n ON n.name = a.name \
+        WHERE n.tenant = ? AND a.kind = ? AND a.name > ? ORDER BY a.name LIMIT ?";
+    /// `?` is a tenant, or empty for the annotations without one.
+    ANNOTATION_BYTES = "SELECT bytes FROM totals WHERE kind = 'annotations' AND name = ?";
+    /// Not `REPLACE`, which would skip the trigger that subtracts the old row from the total.
+    SET_ANNOTATION = "INSERT INTO annotations (kind, name, tenant, keep, created, revision, bytes, value) \
+        VALUES (?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (kind, name) DO UPDATE SET tenant = excluded.tenant, \
+        keep = excluded.keep, created = excluded.created, revision = excluded.revision, bytes = excluded.bytes, \
+        value = excluded.value";
+    DELETE_ANNOTATION = "DELETE FROM annotations WHERE kind = ? AND name = ?";
+    VOLUME_TENANT = "SELECT tenant FROM volumes WHERE name = ?";
+    SNAPSHOT_TENANT = "SELECT tenant FROM snapshots WHERE volume_name = ? AND name = ? ORDER BY queued DESC LIMIT 1";
+}
+
+/// The kind of object that an annotation describes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AnnotationKind {
+    /// A volume.
+    Volume,
+    /// A snapshot; named `VOLUME@NAME`.
+    Snapshot,
+    /// A class.
+    Class,
+    /// A node.
+    Node,
+    /// A pool; named `POOL@NODE`.
+    Pool,
+    /// The cluster, under any name.
+    Cluster,
+}
+
+words!(AnnotationKind {
+    Volume = "volume", Snapshot = "snapshot", Class = "class", Node = "node", Pool = "pool", Cluster = "cluster"
+});
+
+impl AnnotationKind {
+    /// Whether annotations of this kind can belong to a tenant.
+    pub fn has_owner(self) -> bool {
+        matches!(self, Self::Volume | Self::Snapshot)
+    }
+
+    /// Returns the reference to the annotation `name` of this kind, for messages.
+    pub fn object(self, name: &str) -> Object {
+        Object::new(Kind::Annotation, format!("{}/{name}", self.word()))
+    }
+}
+
+/// A compare-and-set of an annotation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AnnotationWrite {
+    /// The kind of the object.
+    pub kind: AnnotationKind,
+    /// The name of the object.
+    pub name: String,
+    /// A JSON object. Equal objects must have the same text.
+    pub value: String,
+    /// Whether the annotation stays when its object is deleted.
+    pub keep: bool,
+    /// The revision that the client has read, or 0 if the annotation must not exist.
+    pub expect: u64,
+}
+
+/// A stored annotation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Annotation {
+    /// The name of the object.
+    pub name: String,
+    /// The tenant that owned the object at the last write.
+    pub tenant: Option<String>,
+    /// Whether the annotation stays when its object is deleted.
+    pub keep: bool,
+    /// Time of the first write.
+    pub created: String,
+    /// Index of the log entry that last changed the annotation.
+    pub revision: u64,
+    /// What the annotation counts towards the size limit.
+    pub bytes: u64,
+    /// A JSON object.
+    pub value: String,
+}
+
+from_columns! { Annotation: name, tenant, keep, created, revision, bytes, value }
+
+/// The owner of an object: a tenant, or `None` for the cluster.
+type Owner = Option<String>;
+
+/// The arguments of [`crate::Action::DeleteAnnotation`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DeleteAnnotation {
+    /// The kind of the object.
+    pub kind: AnnotationKind,
+    /// The name of the object.
+    pub name: String,
+    /// Expected revision.
+    pub expect: Option<u64>,
+}
+
+/// Loads an annotation, if it is visible to `tenant`.
+pub fn annotation<'a>(
+    conn: &'a mut SqliteConnection,
+    kind: AnnotationKind,
+    name: &'a str,
+    tenant: Option<&'a str>,
+) -> Loading<'a, Option<Annotation>> {
+    query(ANNOTATION, (kind.word(), name, tenant)).optional(conn)
+}
+
+/// Loads up to `limit` annotations that are visible to `tenant` and whose names sort after `after`. Also
+/// returns whether more follow.
+pub fn page<'a>(
+    conn: &'a mut SqliteConnection,
+    kind: AnnotationKind,
+    tenant: Option<&'a str>,
+    (after, limit): (&'a str, u64),
+) -> Loading<'a, (Vec<Annotation>, bool)> {
+    Box::pin(async move {
+        let page = (kind.word(), after, limit.saturating_add(1));
+        let sizes = match (kind, tenant) {
+            (_, None) | (AnnotationKind::Class | AnnotationKind::Pool, _) => query(ANNOTATION_SIZES, page),
+            (AnnotationKind::Volume | AnnotationKind::Snapshot | AnnotationKind::Cluster, Some(tenant)) => {
+                query(TENANT_ANNOTATION_SIZES, (tenant, page))
+            }
+            (AnnotationKind::Node, Some(tenant)) => query(TENANT_NODE_ANNOTATION_SIZES, (tenant, page)),
+        };
+        // Read the sizes first, so that no value is loaded for a later page.
+        let sizes: Vec<(String, u64)> = sizes.all(conn).await?;
+        let (mut names, mut total) = (Vec::new(), 0);
+        for (name, bytes) in &sizes {
+            if total >= MAX_PAGE_BYTES || names.len() as u64 == limit {
+                break;
+            }
+            names.push(name.as_str());
+            total += bytes;
+        }
+        let has_more = names.len() < sizes.len();
+        let rows = query(LISTED_ANNOTATIONS, (kind.word(), Json(names)))
+            .all(conn)
+            .await?;
+        Ok((rows, has_more))
+    })
+}
+
+impl Apply<'_> {
+    pub(crate) async fn set_annotation(&mut self, write: &AnnotationWrite) -> ApplyResult {
+        let object = write.kind.object(&write.name);
+        self.require_feature_version(ANNOTATIONS, &object)?;
+        if let Some(tenant) = self.tenant {
+            // The tenant may have been deleted since the request was authorized.
+            self.require_tenant(tenant).await?;
+        }
+        let mut stored = annotation(self.conn, write.kind, &write.name, None).await?;
+        let owner = match (self.annotated_owner(write.kind, &write.name).await?, &stored) {
+            (Some(owner), _) => owner,
+            (None, Some(stored)) => stored.tenant.clone(),
+            (None, None) => self.tenant.filter(|_| write.kind.has_owner()).map(str::to_owned),
+        };
+        if !self.can_see(owner.as_deref()) {
+            return Err(object.exists("the name is already in use"));
+        }
+        // For the owner of a volume, an annotation that another owner has left does not exist. Only a
+        // cluster-wide caller can have read its revision.
+        if self.tenant == owner.as_deref() && (self.tenant.is_some() || write.expect == 0) {
+            stored = stored.filter(|stored| stored.tenant == owner);
+        }
+        let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+        if let Some(stored) = &stored
+            && (&stored.value, stored.keep) == (&write.value, write.keep)
+            && (stored.tenant == owner || write.expect != revision)
+        {
+            return Ok(Outcome::Unchanged);
+        }
+        expect_revision(&object, Some(write.expect), revision)?;
+        let bytes = write.value.len() as u64 + ROW_OVERHEAD_BYTES;
+        let replaced = stored.as_ref().filter(|stored| stored.tenant == owner);
+        let added = bytes.saturating_sub(replaced.map_or(0, |stored| stored.bytes));
+        self.check_annotation_limit(&object, owner.as_deref(), added)
+            .await?;
+        if !self.dry_run {
+            self.run(
+                SET_ANNOTATION,
+                (
+                    write.kind.word(),
+                    &write.name,
+                    &owner,
+                    write.keep,
+                    stored.as_ref().map_or(self.at, |stored| stored.created.as_str()),
+                    self.index,
+                    bytes,
+                    &write.value,
+                ),
+            )
+            .await?;
+        }
+        Ok(stored.map_or(Outcome::Created, |_| Outcome::Changed))
+    }
+
+    /// Rejects a tenant's new volume if another owner has annotated its name. That owner would otherwise take the
+    /// volume for its own, and write its data to it.
+    pub(crate) async fn reject_foreign_annotation(&mut self, volume: &str) -> ApplyResult<()> {
+        let stored = annotation(self.conn, AnnotationKind::Volume, volume, None).await?;
+        if stored.is_none_or(|stored| self.can_see(stored.tenant.as_deref())) {
+            return Ok(());
+        }
+        let (object, difference) = (
+            Object::new(Kind::Volume, volume),
+            "the name is already in use".to_owned(),
+        );
+        Err(object.exists(difference))
+    }
+
+    /// Deletes the annotation that another tenant has stored under the name of a new volume.
+    pub(crate) async fn drop_foreign_annotation(
+        &mut self,
+        volume: &str,
+        owner: Option<&str>,
+    ) -> ApplyResult<()> {
+        let kind = AnnotationKind::Volume;
+        let stored = annotation(self.conn, kind, volume, None).await?;
+        if stored.is_some_and(|stored| stored.tenant.is_some() && stored.tenant.as_deref() != owner) {
+            self.run(DELETE_ANNOTATION, (kind.word(), volume)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the owner of the volume that an annotation refers to, if the volume exists. A snapshot that has
+    /// outlived its volume keeps that owner.
+    async fn annotated_owner(&mut self, kind: AnnotationKind, name: &str) -> ApplyResult<Option<Owner>> {
+        if !kind.has_owner() {
+            return Ok(None);
+        }
+        let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
+        let owner: Option<Owner> = query(VOLUME_TENANT, volume).optional_value(self.conn).await?;
+        if owner.is_some() || snapshot.is_empty() {
+            return Ok(owner);
+        }
+        Ok(query(SNAPSHOT_TENANT, (volume, snapshot))
+            .optional_value(self.conn)
+            .await?)
+    }
+
+    async fn check_annotation_limit(
+        &mut self,
+        object: &Object,
+        owner: Option<&str>,
+        added: u64,
+    ) -> ApplyResult<()> {
+        let used: Option<u64> = query(ANNOTATION_BYTES, owner.unwrap_or_default())
+            .optional_value(self.conn)
+            .await?;
+        let (limit, whose) = match owner {
+            Some(tenant) => (MAX_TENANT_BYTES, format!("of tenant {tenant}")),
+            None => (MAX_CLUSTER_BYTES, "without a tenant".to_owned()),
+        };
+        let total = used.unwrap_or(0) + added;
+        if total <= limit {
+            return Ok(());
+        }
+        let reason = format!(
+            "would bring the annotations {whose} to {total} bytes, but their limit is {} MiB",
+            limit >> 20
+        );
+        Err(object.over_quota(reason))
+    }
+
+    pub(crate) async fn delete_annotation(
+        &mut self,
+        kind: AnnotationKind,
+        name: &str,
+        expect: Option<u64>,
+    ) -> ApplyResult {
+        let object = kind.object(name);
+        self.require_feature_version(ANNOTATIONS, &object)?;
+        let stored = annotation(self.conn, kind, name, None).await?;
+        let Some(stored) = stored.filter(|stored| self.can_see(stored.tenant.as_deref())) else {
+            return Err(object.not_found());
+        };
+        expect_revision(&object, expect, stored.revision)?;
+        if !self.dry_run {
+            self.run(DELETE_ANNOTATION, (kind.word(), name)).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+}

@@ -1,0 +1,169 @@
+//! Stored sessions, and the settings of the OpenID provider.
+
+use serde::{Deserialize, Serialize};
+use sqlx::sqlite::SqliteRow;
+use sqlx::{FromRow, Row, SqliteConnection};
+use stor_api::objects::OidcSettings;
+
+use crate::context::{Apply, ApplyResult};
+use crate::db::{Json, Loading, Result, json, malformed, query, statements};
+use crate::objects::api_token::{self, Role};
+use crate::outcome::{Kind, Object, Outcome};
+
+/// Maximum number of sessions, in all and of one user or token. A new one ends the oldest.
+const MAX_SESSIONS: u32 = 4096;
+const MAX_SESSIONS_PER_ACTOR: u32 = 32;
+
+statements! {
+    OIDC = "SELECT settings, revision FROM oidc";
+    SET_OIDC = "INSERT OR REPLACE INTO oidc VALUES (1, ?, ?)";
+    DELETE_OIDC = "DELETE FROM oidc";
+    SESSION = "SELECT session FROM sessions WHERE id = ?";
+    SESSIONS = "SELECT session FROM sessions WHERE session ->> 'expires' > ? ORDER BY id";
+    INSERT_SESSION = "INSERT INTO sessions VALUES (?, ?)";
+    DELETE_SESSION = "DELETE FROM sessions WHERE id = ?1 OR session ->> 'parent' = ?1";
+    DELETE_USER_SESSIONS = "DELETE FROM sessions WHERE session ->> 'provider' IS NOT NULL";
+    /// Deletes the sessions that have expired at `?1`, and all but the newest `?3` of actor `?2` or of everyone.
+    TRIM_SESSIONS = "DELETE FROM sessions WHERE session ->> 'expires' <= ?1 OR id IN (SELECT id FROM sessions \
+        WHERE ?2 IS NULL OR session ->> 'actor' = ?2 ORDER BY session ->> 'created' DESC, id LIMIT -1 OFFSET ?3)";
+}
+
+/// A session. It is stored as JSON.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Session {
+    /// Its public ID, which has the form of a token's.
+    pub id: String,
+    /// Hash of its secret.
+    pub secret: String,
+    /// The name in the audit log: `user NAME` or `token NAME`.
+    pub actor: String,
+    /// The role at the login.
+    pub role: Role,
+    /// The tenant, for [`Role::Tenant`].
+    pub tenant: Option<String>,
+    /// Only the web console accepts the secret.
+    pub is_console: bool,
+    /// ID of the token or session that opened this one, and with which it ends.
+    pub parent: Option<String>,
+    /// For a user: the revision of the provider's settings that gave the role.
+    pub provider: Option<u64>,
+    /// Time of the login.
+    pub created: String,
+    /// Expiry time.
+    pub expires: String,
+}
+
+impl FromRow<'_, SqliteRow> for Session {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        json(row, "session")
+    }
+}
+
+/// Loads a session, even if it has expired.
+pub fn session<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<Session>> {
+    query(SESSION, id).optional(conn)
+}
+
+/// Loads the sessions that have not expired at `now`, ordered by ID.
+pub fn sessions<'a>(conn: &'a mut SqliteConnection, now: &'a str) -> Loading<'a, Vec<Session>> {
+    query(SESSIONS, now).all(conn)
+}
+
+/// Loads the provider's settings and their revision.
+pub fn provider(conn: &mut SqliteConnection) -> Loading<'_, Option<(OidcSettings, u64)>> {
+    Box::pin(async move {
+        let Some(row) = query(OIDC, ()).optional_row(conn).await? else {
+            return Ok(None);
+        };
+        // The usual error would quote the secret.
+        let settings = json(&row, "settings").map_err(|_| malformed("settings", "[redacted]"))?;
+        Ok(Some((settings, row.try_get("revision")?)))
+    })
+}
+
+impl Apply<'_> {
+    pub(crate) async fn log_in(&mut self, new: &Session) -> ApplyResult {
+        let has_basis = match &new.parent {
+            Some(id) => {
+                api_token::token_by_id(self.conn, id).await?.is_some()
+                    || session(self.conn, id).await?.is_some()
+            }
+            None => provider(self.conn)
+                .await?
+                .is_some_and(|(_, revision)| new.provider == Some(revision)),
+        };
+        let is_taken = session(self.conn, &new.id).await?.is_some()
+            || api_token::token_by_id(self.conn, &new.id).await?.is_some();
+        if !has_basis || is_taken {
+            let state = "was not opened, because the access has changed meanwhile; log in again";
+            return Err(Object::new(Kind::Session, &new.id).wrong_state(state));
+        }
+        if let Some(tenant) = &new.tenant {
+            self.require_tenant(tenant).await?;
+        }
+        if !self.dry_run {
+            for (actor, limit) in [(Some(&new.actor), MAX_SESSIONS_PER_ACTOR), (None, MAX_SESSIONS)] {
+                self.run(TRIM_SESSIONS, (self.at, actor, limit - 1)).await?;
+            }
+            self.run(INSERT_SESSION, (&new.id, Json(new))).await?;
+        }
+        Ok(Outcome::Created)
+    }
+
+    pub(crate) async fn end_session(&mut self, id: &str) -> ApplyResult {
+        let is_of = |one: &Session, user: &str| {
+            one.actor
+                .split_once(' ')
+                .is_some_and(|(_, name)| name.eq_ignore_ascii_case(user))
+        };
+        let mut found = sessions(self.conn, "").await?;
+        found.retain(|one| {
+            id.strip_prefix("user:")
+                .map_or(one.id == id, |user| is_of(one, user))
+        });
+        if found.is_empty() {
+            return Err(Object::new(Kind::Session, id).not_found());
+        }
+        if !self.dry_run {
+            for one in found {
+                self.run(DELETE_SESSION, one.id).await?;
+            }
+        }
+        Ok(Outcome::Changed)
+    }
+
+    /// A change ends the sessions of all users, whose roles come from the old settings.
+    pub(crate) async fn set_oidc(&mut self, settings: Option<&OidcSettings>) -> ApplyResult {
+        if provider(self.conn).await?.map(|(old, _)| old).as_ref() == settings {
+            return Ok(Outcome::Unchanged);
+        }
+        for mapping in settings.map_or(&[][..], |new| &new.mappings) {
+            if let Some(tenant) = &mapping.tenant {
+                self.require_tenant(tenant).await?;
+            }
+        }
+        if !self.dry_run {
+            self.store_oidc(settings).await?;
+            self.run(DELETE_USER_SESSIONS, ()).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    /// Removes the mappings to a deleted tenant, which would otherwise apply to a later one with its name.
+    pub(crate) async fn unmap_tenant(&mut self, name: &str) -> ApplyResult<()> {
+        let Some((mut settings, _)) = provider(self.conn).await? else {
+            return Ok(());
+        };
+        settings
+            .mappings
+            .retain(|mapping| mapping.tenant.as_deref() != Some(name));
+        self.store_oidc(Some(&settings)).await
+    }
+
+    async fn store_oidc(&mut self, settings: Option<&OidcSettings>) -> ApplyResult<()> {
+        match settings {
+            Some(new) => self.run(SET_OIDC, (Json(new), self.index)).await,
+            None => self.run(DELETE_OIDC, ()).await,
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Changes of a mirror's role: demotion, promotion and rejoin. One command changes all its volumes or none.
+
+use stor_api::objects::{SCHEDULE_PROPERTY, Severity};
+use stor_backup::lineage::{Group, MAX_PROMOTIONS, Marker, Promotion};
+use uuid::Uuid;
+
+use super::{Mirror, Switch, SwitchMirrors, SwitchedVolume};
+use crate::context::{Apply, ApplyError, ApplyResult, stale_placement};
+use crate::objects::schedule::{self, StoredScheduleSpec, Target};
+use crate::objects::snapshot::MAX_GROUP_SIZE;
+use crate::objects::volume::{Intent, RestoreState, Volume};
+use crate::objects::{cluster, mirror};
+use crate::outcome::{Kind, Object, Outcome};
+
+impl Apply<'_> {
+    pub(crate) async fn switch_mirrors(&mut self, request: &SwitchMirrors) -> ApplyResult {
+        let (mut due, mut added) = (Vec::new(), 0);
+        for entry in &request.volumes {
+            let id = self.volume_to_change(&entry.name, None).await?.0.row.volume;
+            let volume = self.require_verified(id).await?;
+            self.require_remote(&entry.remote).await?;
+            let existing = mirror::of(self.conn, id).await?;
+            if existing.as_ref().is_none_or(|one| one.is_deleted) {
+                if matches!(request.switch, Switch::Promote | Switch::Force)
+                    && existing.as_ref().is_none_or(|one| one.is_primary)
+                {
+                    return Err(Object::new(Kind::Mirror, &entry.name).not_found());
+                }
+                added += 1;
+                self.require_mirror_slots(&entry.name, added).await?;
+            }
+            let mirror = existing.unwrap_or_else(|| self.new_mirror(id, &entry.remote, &entry.name));
+            if is_due(request.switch, &mirror, &volume)? {
+                if request.switch == Switch::Force {
+                    let dry_run = std::mem::replace(&mut self.dry_run, true);
+                    let checked = self.undo_update(&mirror, &volume, entry).await;
+                    self.dry_run = dry_run;
+                    checked?;
+                }
+                due.push((mirror, volume, entry));
+            }
+        }
+        if due.is_empty() {
+            return Ok(Outcome::Unchanged);
+        }
+        if !self.dry_run {
+            let volumes: Vec<_> = due
+                .iter()
+                .filter(|one| one.0.is_primary)
+                .map(|one| one.0.volume)
+                .collect();
+            let group = (2..=MAX_GROUP_SIZE).contains(&volumes.len()).then_some(Group {
+                id: request.id,
+                volumes,
+            });
+            for (mut mirror, volume, entry) in due {
+                mirror.remote.clone_from(&entry.remote);
+                self.switch(&mut mirror, &volume, entry, request).await?;
+                mirror.marker_group = group.clone().filter(|_| mirror.is_demoting());
+                (mirror.is_deleted, mirror.since, mirror.findings.conflict) = (false, self.index, None);
+                self.store_mirror(mirror).await?;
+            }
+        }
+        Ok(Outcome::Changed)
+    }
+
+    async fn switch(
+        &mut self,
+        mirror: &mut Mirror,
+        volume: &Volume,
+        entry: &SwitchedVolume,
+        request: &SwitchMirrors,
+    ) -> ApplyResult<()> {
+        let (marker, kind, message) = match request.switch {
+            Switch::Promote | Switch::Demote(_)
+                if request.switch == Switch::Promote || mirror.wants_promotion =>
+            {
+                (mirror.wants_promotion, mirror.error) = (request.switch == Switch::Promote, None);
+                return Ok(());
+            }
+            Switch::Promote | Switch::Force => {
+                let before = mirror.clone();
+                self.stop_mirror(mirror).await?;
+                self.undo_update(&before, volume, entry).await?;
+                mirror
+                    .obsolete
+                    .extend(mirror.staged.take().map(|point| point.snapshot));
+                return self
+                    .promote(mirror, volume, (!before.follows()).then_some(request.id))
+                    .await;
+            }
+            Switch::Demote(successor) => (
+                Marker::Demoted { successor },
+                "mirror-demoted",
+                "was demoted to a standby",
+            ),
+            Switch::Rejoin => (
+                Marker::Abandoned,
+                "mirror-rejoined",
+                "follows another primary, and keeps its diverged data as a snapshot",
+            ),
+        };
+        if !mirror.follows() || marker != Marker::Abandoned {
+            self.stop_mirror(mirror).await?;
+            (mirror.is_primary, mirror.lineage.marker) = (false, Some(marker));
+        } else if let Some(point) = &mut mirror.applied {
+            (point.is_diverged, mirror.diverged) = (true, Some(point.name.clone()));
+        }
+        self.mirror_event(Severity::Info, kind, &volume.name, message)
+            .await
+    }
+
+    /// Rolls a standby back to its applied snapshot if it has been written since.
+    async fn undo_update(
+        &mut self,
+        mirror: &Mirror,
+        volume: &Volume,
+        entry: &SwitchedVolume,
+    ) -> ApplyResult<()> {
+        let is_written =
+            mirror.staged.is_some() || volume.restore.as_ref().is_some_and(|state| state.has_written);
+        let Some(point) = mirror.applied.as_ref().filter(|_| mirror.follows() && is_written) else {
+            return Ok(());
+        };
+        let Some(rollback) = entry
+            .rollback
+            .as_ref()
+            .filter(|one| one.snapshot == point.snapshot)
+        else {
+            return Err(stale_placement(format!("standby {} was updated", volume.name)));
+        };
+        let snapshot = self.require_snapshot(point.snapshot).await?;
+        self.roll_back_to(volume, rollback, &snapshot).await?;
+        if self.dry_run {
+            return Ok(());
+        }
+        let state = RestoreState {
+            job: None,
+            previous: Some((point.snapshot, point.name.clone())),
+            has_written: true,
+        };
+        self.set_restore_state(volume.row.volume, Some(&state)).await
+    }
+
+    /// Starts a branch. It continues from the applied backup, or with `own` from this cluster's snapshots up to that ID.
+    pub(super) async fn promote(
+        &mut self,
+        mirror: &mut Mirror,
+        volume: &Volume,
+        own: Option<Uuid>,
+    ) -> ApplyResult<()> {
+        let mut parent = mirror.own_tip(cluster::cluster_id(self.conn).await?.unwrap_or_default());
+        let mut origin = "its present content".to_owned();
+        if let (None, Some(point)) = (own, &mirror.applied) {
+            parent.clone_from(&point.record.description);
+            origin = format!("backup {} of {}", parent.backup, parent.created);
+        } else {
+            // No backup is known to be an ancestor of content that is aside.
+            parent.snapshot_id = own.filter(|_| !mirror.lineage.is_aside).unwrap_or_default();
+            mirror.set_applied(None);
+        }
+        let generation = mirror
+            .findings
+            .generation
+            .max(parent.lineage.generation())
+            .saturating_add(1);
+        let promotion = Promotion {
+            generation,
+            parent: parent.branch(),
+            parent_snapshot: parent.snapshot_id,
+            at: self.at.to_owned(),
+        };
+        mirror.lineage = parent.lineage;
+        let promotions = &mut mirror.lineage.promotions;
+        promotions.push(promotion);
+        promotions.drain(..promotions.len().saturating_sub(MAX_PROMOTIONS));
+        (mirror.lineage.marker, mirror.lineage.is_aside) = (Some(Marker::Promoted), false);
+        (mirror.is_primary, mirror.wants_promotion, mirror.error) = (true, false, None);
+        (mirror.since, mirror.findings.generation) = (self.index, generation);
+        let message = format!("is the primary of generation {generation}, and continues from {origin}");
+        self.mirror_event(Severity::Warning, "mirror-promoted", &volume.name, &message)
+            .await?;
+        self.resume_backups(mirror, volume).await
+    }
+
+    /// Adds a volume that no schedule backs up to its source's schedule, which is created if necessary.
+    async fn resume_backups(&mut self, mirror: &Mirror, volume: &Volume) -> ApplyResult<()> {
+        let mut schedules = schedule::schedules(self.conn).await?;
+        schedules.retain(|one| one.spec.remote.as_ref() == Some(&mirror.remote));
+        let is_covered = schedules.iter().any(|one| one.covers_volume(volume));
+        let Some((name, spec)) = mirror.findings.schedule.as_ref().filter(|_| !is_covered) else {
+            return Ok(());
+        };
+        let membership = (SCHEDULE_PROPERTY.to_owned(), name.clone());
+        if !schedules.iter().any(|one| one.name == *name) {
+            let spec = StoredScheduleSpec {
+                target: Target::Selector([membership.clone()].into()),
+                remote: Some(mirror.remote.clone()),
+                paused: false,
+                ..spec.clone()
+            };
+            let id = Uuid::from_u128(volume.row.lineage.0.as_u128() ^ u128::from(self.index));
+            match self.create_schedule(id, name, &spec).await {
+                // That must not stop a promotion. The mirror's health reports the missing schedule.
+                Err(ApplyError::Rejected(_)) => return Ok(()),
+                other => other?,
+            };
+        }
+        let mut properties = volume.properties.clone();
+        properties.extend([membership]);
+        self.store_properties(volume.row.volume, &properties).await
+    }
+}
+
+/// Returns whether the switch changes the mirror, or rejects it.
+fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume) -> ApplyResult<bool> {
+    let refuse = |state: &str| Err(volume.object().wrong_state(state));
+    let allow = |intent| volume.ensure_may(intent).map(|()| true);
+    let (has_conflict, is_aside) = (mirror.findings.conflict.is_some(), mirror.lineage.is_aside);
+    match switch {
+        Switch::Rejoin if mirror.lineage.marker == Some(Marker::Abandoned) => Ok(false),
+        Switch::Rejoin if mirror.follows() => Ok(has_conflict && mirror.followed().is_some()),
+        Switch::Rejoin if mirror.is_standby() => Ok(true),
+        Switch::Rejoin if is_aside => allow(Intent::RejoinAside),
+        Switch::Force if is_aside && mirror.is_deleted => allow(Intent::PromoteAside),
+        _ if is_aside => refuse(
+            "may have been written without a promotion; run `storctl mirror rejoin`, or keep its present content \
+             with `storctl mirror delete` and `storctl mirror promote --force`",
+        ),
+        Switch::Demote(successor) if !mirror.is_primary => {
+            let marker = mirror
+                .handover()
+                .map_or(mirror.lineage.marker, |own| own.lineage.marker);
+            Ok(mirror.wants_promotion
+                || matches!(marker, Some(Marker::Demoted { successor: old }) if old != successor))
+        }
+        Switch::Demote(_) | Switch::Rejoin => allow(Intent::Demote),
+        Switch::Promote if mirror.is_primary => Ok(false),
+        Switch::Promote if mirror.follows() => Ok(!mirror.wants_promotion),
+        Switch::Promote => refuse("is still making its final backup; wait, or promote it with --force"),
+        // This outranks a rival that will never rejoin.
+        Switch::Force if mirror.is_primary => Ok(has_conflict),
+        Switch::Force if mirror.follows() && mirror.applied.is_none() => {
+            refuse("has not applied a complete backup yet; wait, or promote the other volumes by name")
+        }
+        Switch::Force => allow(Intent::ForcePromotion),
+    }
+}

@@ -1,0 +1,217 @@
+//! Remotes: the buckets and directories that hold backups.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use sqlx::sqlite::SqliteRow;
+use sqlx::{FromRow, Row, SqliteConnection};
+use stor_backup::Settings;
+
+use crate::context::{Apply, ApplyResult, count, expect_revision};
+use crate::db::{Json, Loading, Result, json, malformed, query, statements};
+use crate::feature_version::BACKUPS;
+use crate::objects::schedule;
+use crate::outcome::{Kind, Object, Outcome};
+
+/// Maximum number of remotes.
+const MAX_REMOTES: usize = 256;
+
+statements! {
+    REMOTES = "SELECT spec, created, revision FROM remotes WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
+    SET_REMOTE = "INSERT INTO remotes (name, spec, created, revision) VALUES (?, ?, ?, ?) \
+        ON CONFLICT (name) DO UPDATE SET spec = excluded.spec, revision = excluded.revision";
+    DELETE_REMOTE = "DELETE FROM remotes WHERE name = ?";
+    FORGET_REMOTE = "DELETE FROM recent_backups WHERE remote = ?";
+}
+
+/// A remote.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Remote {
+    /// Its settings.
+    pub spec: StoredRemoteSpec,
+    /// Creation time.
+    pub created: String,
+    /// Index of the last entry that changed it.
+    pub revision: u64,
+}
+
+impl Remote {
+    /// Whether a tenant, or a cluster-wide principal, may use the remote.
+    pub fn is_granted_to(&self, tenant: Option<&str>) -> bool {
+        tenant.is_none_or(|tenant| self.spec.tenants.contains(tenant))
+    }
+}
+
+impl FromRow<'_, SqliteRow> for Remote {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        Ok(Self {
+            // The usual error would quote the secrets.
+            spec: json(row, "spec").map_err(|_| malformed("spec", "[redacted]"))?,
+            created: row.try_get("created")?,
+            revision: row.try_get("revision")?,
+        })
+    }
+}
+
+/// The settings of a remote.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoredRemoteSpec {
+    /// Remote name.
+    pub name: String,
+    /// Its location and secrets.
+    pub settings: Settings,
+    /// Rate limit of each storage node.
+    pub max_bytes_per_second: Option<u64>,
+    /// The tenants that may use it.
+    pub tenants: BTreeSet<String>,
+}
+
+impl StoredRemoteSpec {
+    /// Whether it has a proxy or virtual-hosted addressing. Release 0.2.0 would ignore both.
+    pub fn has_routing(&self) -> bool {
+        self.settings.proxy.is_some() || self.settings.virtual_hosted
+    }
+}
+
+/// The arguments of [`crate::Action::ChangeRemote`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangeRemote {
+    /// The new settings.
+    pub spec: Box<StoredRemoteSpec>,
+    /// The revision from which they were derived.
+    pub expect: u64,
+}
+
+/// The arguments of [`crate::Action::DeleteRemote`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DeleteRemote {
+    /// Remote name.
+    pub name: String,
+    /// Expected revision.
+    pub expect: Option<u64>,
+}
+
+/// Loads all remotes, ordered by name.
+pub fn remotes(conn: &mut SqliteConnection) -> Loading<'_, Vec<Remote>> {
+    query(REMOTES, None::<&str>).all(conn)
+}
+
+/// Loads a remote by name.
+pub fn remote<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Remote>> {
+    query(REMOTES, name).optional(conn)
+}
+
+impl Apply<'_> {
+    /// Loads a remote that the principal may use.
+    pub(crate) async fn require_remote(&mut self, name: &str) -> ApplyResult<Remote> {
+        let found = remote(self.conn, name).await?;
+        let object = Object::new(Kind::Remote, name);
+        found
+            .filter(|remote| remote.is_granted_to(self.tenant))
+            .ok_or_else(|| object.not_found())
+    }
+
+    pub(crate) async fn create_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult {
+        let object = Object::new(Kind::Remote, &spec.name);
+        self.require_feature_version(BACKUPS, &object)?;
+        let all = remotes(self.conn).await?;
+        if let Some(existing) = all.iter().find(|remote| remote.spec.name == spec.name) {
+            if existing.spec == *spec {
+                return Ok(Outcome::Unchanged);
+            }
+            let difference = if existing.spec.settings.url == spec.settings.url {
+                "it has other settings".to_owned()
+            } else {
+                format!("its URL is {}", existing.spec.settings.url)
+            };
+            return Err(object.exists(difference));
+        }
+        if all.len() >= MAX_REMOTES {
+            let state = format!("cannot be created: the cluster has the maximum of {MAX_REMOTES} remotes");
+            return Err(object.wrong_state(state));
+        }
+        self.store_remote(spec, ("remote-created", "created")).await?;
+        Ok(Outcome::Created)
+    }
+
+    pub(crate) async fn change_remote(&mut self, spec: &StoredRemoteSpec, expect: u64) -> ApplyResult {
+        let remote = self.require_remote(&spec.name).await?;
+        if remote.spec == *spec {
+            return Ok(Outcome::Unchanged);
+        }
+        expect_revision(
+            &Object::new(Kind::Remote, &spec.name),
+            Some(expect),
+            remote.revision,
+        )?;
+        self.store_remote(spec, ("remote-changed", "changed")).await?;
+        if !self.dry_run {
+            // Running jobs get the new settings and rate limit.
+            self.touch_all().await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    async fn store_remote(
+        &mut self,
+        spec: &StoredRemoteSpec,
+        (event, verb): (&str, &str),
+    ) -> ApplyResult<()> {
+        for tenant in &spec.tenants {
+            self.require_tenant(tenant).await?;
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        self.write_remote(spec).await?;
+        let message = format!("Remote {} was {verb}.", spec.name);
+        self.info(event, &Object::new(Kind::Remote, &spec.name), &message)
+            .await
+    }
+
+    async fn write_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult<()> {
+        self.run(SET_REMOTE, (&spec.name, Json(spec), self.at, self.index))
+            .await
+    }
+
+    /// Revokes the grants of a deleted tenant, so that a new tenant with its name does not get its backups.
+    pub(crate) async fn revoke_remotes(&mut self, tenant: &str) -> ApplyResult<()> {
+        for Remote { mut spec, .. } in remotes(self.conn).await? {
+            if spec.tenants.remove(tenant) {
+                self.write_remote(&spec).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn delete_remote(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
+        let object = Object::new(Kind::Remote, name);
+        let remote = self.require_remote(name).await?;
+        expect_revision(&object, expect, remote.revision)?;
+        let schedules = schedule::schedules(self.conn).await?;
+        if let Some(user) = schedules
+            .iter()
+            .find(|one| one.spec.remote.as_deref() == Some(name))
+        {
+            return Err(object.in_use(format!("schedule {} backs up to it", user.name)));
+        }
+        let mirrors = self.count_mirrors(Some(name)).await?;
+        if mirrors > 0 {
+            return Err(object.in_use(format!("it has {}", count(mirrors, "mirror"))));
+        }
+        let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
+        if jobs > 0 {
+            return Err(object.in_use(format!("it has {}", count(jobs, "unfinished job"))));
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        self.clear_backup_damage(name, None).await?;
+        for statement in [FORGET_REMOTE, DELETE_REMOTE] {
+            self.run(statement, name).await?;
+        }
+        let message = format!("Remote {name} was deleted. Its backups are kept.");
+        self.info("remote-deleted", &object, &message).await?;
+        Ok(Outcome::Changed)
+    }
+}

@@ -1,0 +1,257 @@
+//! Online addition and removal of replicas.
+//!
+//! `stor_replication::volume_row::decide` decides whether and when a replica may be removed. This module
+//! stores the result and records events.
+
+use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, decide};
+
+use super::{DELETE_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA, view_rejected};
+use crate::context::{Apply, ApplyResult, stale_placement};
+use crate::db::{query, statements};
+use crate::feature_version::{ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR};
+use crate::objects::node::{self, EvacuationMode, Node};
+use crate::objects::volume::{Intent, Placement, Volume};
+use crate::outcome::{Kind, Object, Outcome};
+
+statements! {
+    SET_NUMBERS = "UPDATE volumes SET numbers = MAX(numbers, ?) WHERE id = ?";
+    REDIRECT_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replaces = ?";
+}
+
+impl Apply<'_> {
+    pub(crate) async fn place_replica(
+        &mut self,
+        id: VolumeId,
+        placement: &Placement,
+        replaces: Option<ReplicaId>,
+    ) -> ApplyResult {
+        let volume = self.require_volume(id).await?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
+        if let Some(old) = replaces {
+            if !volume.row.replicas.contains_key(&old) {
+                return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica: old }).into());
+            }
+            if volume
+                .locations
+                .values()
+                .any(|location| location.replaces == replaces)
+            {
+                return Ok(Outcome::Unchanged);
+            }
+        }
+        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
+        let (lost, failed) = match replaces {
+            Some(old) => (
+                self.replica_is_lost(&volume, old).await?,
+                self.replica_has_failed(&volume, old).await?,
+            ),
+            None => (false, false),
+        };
+        if ordered_replacement {
+            // Only the leader knows that a replica is damaged, and may be rebuilt in its own pool.
+            let in_place = lost || self.feature_version >= REPLICA_REPAIR;
+            ensure_one_per_node(&volume, placement, replaces, in_place)?;
+        }
+        // A lost replica cannot take part in resolving a mismatch, so it may always be replaced. Moving an
+        // available replica must not decide the mismatch.
+        let good = replaces.and_then(|old| volume.row.replicas.get(&old));
+        let good = good.filter(|old| old.state == SyncState::InSync);
+        let affects_majority = match good {
+            Some(old) => {
+                // Bypass the tenant filter: tenants move their volumes too, but can only see their own nodes.
+                let node = node::node(self.conn, &old.node).await?;
+                let is_online = |node: Node| {
+                    node.offline_since.is_none() && node.evacuation != Some(EvacuationMode::Lost)
+                };
+                ordered_replacement && !failed && node.is_some_and(is_online)
+            }
+            None => replaces.is_none(),
+        };
+        if affects_majority {
+            prevent_false_majority(&volume, self.feature_version)?;
+        }
+        let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
+        self.check_new_replica(size, placement).await?;
+        let next: u32 = query(NEXT_REPLICA, id).value(self.conn).await?;
+        let (replica, node) = (ReplicaId(next), placement.node.clone());
+        let row = decide(&volume.row, &Change::Place { replica, node })
+            .map_err(|rejection| view_rejected(&volume, rejection))?;
+        if self.dry_run {
+            return Ok(Outcome::Created);
+        }
+        self.run(
+            INSERT_UNSYNCED_REPLICA,
+            (id, next, &placement.node, &placement.pool, replaces),
+        )
+        .await?;
+        self.reserve_replica_number(id, replica).await?;
+        let row = self.store_row(&volume, row).await?;
+        self.touch(&placement.node).await?;
+        let old = replaces.and_then(|old| volume.row.replicas.get(&old));
+        let location = old.map_or_else(String::new, |old| {
+            format!(", replacing the replica on node {}", old.node)
+        });
+        let (name, pool, node) = (&volume.name, &placement.pool, &placement.node);
+        let message =
+            format!("A replica of volume {name} is being added on node {node} (pool {pool}){location}.");
+        let object = Object::new(Kind::Volume, name);
+        self.info("replica-placed", &object, &message).await?;
+        Ok(Outcome::Row(Box::new(row)))
+    }
+
+    pub(crate) async fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
+        let volume = self.require_volume(id).await?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
+        let row = match decide(&volume.row, &Change::RequestRemoval { replica }) {
+            Ok(row) => row,
+            // A repeated request.
+            Err(Rejection::NothingToDo { .. }) => return Ok(Outcome::Unchanged),
+            Err(rejection) => return Err(view_rejected(&volume, rejection).into()),
+        };
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        let is_pending = row.replicas.contains_key(&replica);
+        let row = self.store_row(&volume, row).await?;
+        if is_pending {
+            let node = volume
+                .row
+                .replicas
+                .get(&replica)
+                .map_or("?", |member| &member.node);
+            let message = format!(
+                "The replica of volume {} on node {node} will be removed as soon as its engine no longer \
+                 needs it.",
+                volume.name
+            );
+            let object = volume.object();
+            self.info("replica-leaving", &object, &message).await?;
+        }
+        Ok(Outcome::Row(Box::new(row)))
+    }
+
+    /// Starts removing the replica that a newly in-sync replica replaces. While any other replica is out of
+    /// sync, the old replica stays, because it is the only other one with the recent writes. It is then
+    /// removed when the next replica becomes in sync.
+    pub(super) fn remove_replaced(&self, volume: &Volume, row: VolumeRow, member: ReplicaId) -> VolumeRow {
+        let old = if self.feature_version >= ORDERED_REPLACEMENT {
+            volume.replaced(&row)
+        } else {
+            let location = volume.locations.get(&member);
+            location
+                .and_then(|location| location.replaces)
+                .into_iter()
+                .collect()
+        };
+        // The removal is rejected if it would violate the in-sync minimum, which leaves an extra replica, or
+        // if the replica no longer exists.
+        old.into_iter().fold(row, |row, replica| {
+            decide(&row, &Change::RequestRemoval { replica }).unwrap_or(row)
+        })
+    }
+
+    /// Keeps replaced replicas while any replica is out of sync, even those already marked for removal.
+    pub(super) fn keep_replaced(&self, volume: &Volume, mut row: VolumeRow) -> VolumeRow {
+        let all_in_sync = row
+            .replicas
+            .values()
+            .all(|member| member.state == SyncState::InSync);
+        if self.feature_version >= ORDERED_REPLACEMENT && !all_in_sync {
+            for old in volume.locations.values().filter_map(|location| location.replaces) {
+                if let Some(member) = row.replicas.get_mut(&old) {
+                    member.pending_removal = false;
+                }
+            }
+        }
+        row
+    }
+
+    /// Creates tombstones for the replicas that are no longer in the row, so that their nodes delete the
+    /// files.
+    pub(super) async fn tombstone_removed_replicas(
+        &mut self,
+        before: &Volume,
+        row: &VolumeRow,
+    ) -> ApplyResult<()> {
+        for (replica, member) in &before.row.replicas {
+            if row.replicas.contains_key(replica) {
+                continue;
+            }
+            self.reserve_replica_number(row.volume, *replica).await?;
+            self.create_tombstone(before, *replica, None).await?;
+            self.run(DELETE_REPLICA, (row.volume, replica)).await?;
+            // A replica that was replacing the removed one now replaces the removed one's own predecessor.
+            let next = before
+                .locations
+                .get(replica)
+                .and_then(|location| location.replaces);
+            let next = next.filter(|next| {
+                self.feature_version >= ORDERED_REPLACEMENT && row.replicas.contains_key(next)
+            });
+            self.run(REDIRECT_REPLACES, (next, row.volume, replica)).await?;
+            self.touch(&member.node).await?;
+            let object = before.object();
+            let message = format!(
+                "The replica of volume {} on node {} was removed.",
+                before.name, member.node
+            );
+            self.info("replica-left", &object, &message).await?;
+        }
+        Ok(())
+    }
+
+    /// Records a replica number as used, so that it is never assigned again.
+    pub(crate) async fn reserve_replica_number(
+        &mut self,
+        volume: VolumeId,
+        replica: ReplicaId,
+    ) -> ApplyResult<()> {
+        self.run(SET_NUMBERS, (replica.0 + 1, volume)).await
+    }
+}
+
+/// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
+/// its source, and the next scrub would treat that majority as correct even if the source was corrupt.
+//= docs/dev/replication.md#C2
+fn prevent_false_majority(volume: &Volume, version: u32) -> ApplyResult<()> {
+    let Some(mismatch) = volume.describe_mismatches() else {
+        return Ok(());
+    };
+    let name = &volume.name;
+    let state = if version >= PERSISTENT_MISMATCHES {
+        format!("cannot get a new replica, which might copy corrupt data, while its replicas {mismatch}")
+    } else {
+        // The wording must match the previous release exactly, because rejections are stored in the audit
+        // log.
+        let left = volume.scrub.as_ref().map_or(0, |scrub| scrub.remaining);
+        format!(
+            "has places where its copies differ ({left} in its last scrub), and a further copy of either would count as a proof: say first \
+             whose copy is right (storctl volume scrub {name} --prefer NODE)"
+        )
+    };
+    Err(Object::new(Kind::Volume, name).wrong_state(state))
+}
+
+/// Rejects a second replica on the same node, which adds no redundancy even if both are in sync. A replica
+/// may move to another pool of its node, and a `lost` replica may be replaced in its own pool, which has new
+/// storage.
+fn ensure_one_per_node(
+    volume: &Volume,
+    placement: &Placement,
+    replaces: Option<ReplicaId>,
+    lost: bool,
+) -> ApplyResult<()> {
+    let conflict = volume.row.replicas.iter().find(|(id, member)| {
+        let pool = volume.locations.get(id).map(|location| location.pool.as_str());
+        let moves = replaces == Some(**id) && (lost || pool != Some(placement.pool.as_str()));
+        member.node == placement.node && !moves
+    });
+    if conflict.is_none() {
+        return Ok(());
+    }
+    Err(stale_placement(format!(
+        "node {} now has a replica of the volume",
+        placement.node
+    )))
+}

@@ -1,0 +1,300 @@
+//! Tenants (client clusters or teams): their usage, the visibility of their objects, and their quotas.
+//!
+//! Quotas are checked here because commands are applied one at a time, so concurrent requests cannot exceed them.
+
+use serde::{Deserialize, Serialize};
+use sqlx::sqlite::SqliteRow;
+use sqlx::{FromRow, Row, SqliteConnection};
+
+use crate::context::{Apply, ApplyResult, count, expect_revision};
+use crate::db::{Json, Loading, Result, json, query, statements};
+use crate::objects::enrollment::DELETE_TENANT_JOIN_TOKENS;
+use crate::objects::node::Node;
+use crate::objects::volume::{Placement, RateLimits, Volume};
+use crate::outcome::{Kind, Object, Outcome};
+
+statements! {
+    TENANTS = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
+        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
+        FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
+        LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name > ? ORDER BY t.name LIMIT ?";
+    TENANT = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
+        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
+        FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
+        LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name = ?";
+    SET_TENANT = "INSERT INTO tenants (name, pools, most_bytes, most_volumes, most_snapshots, created, revision) VALUES (?, ?, ?, ?, ?, ?, ?) \
+        ON CONFLICT (name) DO UPDATE SET pools = excluded.pools, most_bytes = excluded.most_bytes, \
+        most_volumes = excluded.most_volumes, most_snapshots = excluded.most_snapshots, revision = excluded.revision";
+    DELETE_TENANT = "DELETE FROM tenants WHERE name = ?";
+    DELETE_TENANT_TOKENS = "DELETE FROM api_tokens WHERE tenant = ?";
+}
+
+/// A tenant with its current usage.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Tenant {
+    /// The tenant's quotas and allowed pools.
+    pub spec: StoredTenantSpec,
+    /// The I/O ceiling for each of its volumes.
+    pub ceiling: RateLimits,
+    /// Number of volumes.
+    pub volumes: u64,
+    /// Total size of the volumes in bytes, regardless of their replica count. A pending resize counts with
+    /// its target size.
+    pub bytes: u64,
+    /// Number of nodes that belong to the tenant.
+    pub nodes: u64,
+    /// Number of snapshots, including those of deleted volumes.
+    pub snapshots: u64,
+    /// Creation time.
+    pub created: String,
+    /// Index of the last log entry that changed the tenant.
+    pub revision: u64,
+}
+
+impl FromRow<'_, SqliteRow> for Tenant {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        Ok(Self {
+            spec: StoredTenantSpec {
+                name: row.try_get("name")?,
+                pools: json(row, "pools")?,
+                max_bytes: row.try_get("most_bytes")?,
+                max_volumes: row.try_get("most_volumes")?,
+                max_snapshots: row.try_get("most_snapshots")?,
+            },
+            ceiling: json(row, "ceiling")?,
+            volumes: row.try_get("volumes")?,
+            bytes: row.try_get("bytes")?,
+            nodes: row.try_get("nodes")?,
+            snapshots: row.try_get("snapshots")?,
+            created: row.try_get("created")?,
+            revision: row.try_get("revision")?,
+        })
+    }
+}
+
+impl Tenant {
+    /// Describes the violation if `additional` snapshots would exceed the quota. Returns `None` if they fit.
+    pub fn snapshot_quota_violation(&self, additional: u64) -> Option<String> {
+        let quota = self.spec.max_snapshots.unwrap_or(u64::MAX);
+        (self.snapshots.saturating_add(additional) > quota).then(|| {
+            format!(
+                "would exceed its snapshot quota: {} of {quota} snapshots used",
+                self.snapshots
+            )
+        })
+    }
+
+    /// Describes the violation if the additional volumes or bytes would exceed a quota. Returns `None` if
+    /// they fit.
+    pub fn quota_violation(&self, volumes: u64, bytes: u64) -> Option<String> {
+        let quota = self.spec.max_volumes.unwrap_or(u64::MAX);
+        if volumes > 0 && self.volumes.saturating_add(volumes) > quota {
+            return Some(format!(
+                "would exceed its volume quota: {} of {quota} volumes used",
+                self.volumes
+            ));
+        }
+        let quota = self.spec.max_bytes.unwrap_or(u64::MAX);
+        let format = stor_api::size::format;
+        (bytes > 0 && self.bytes.saturating_add(bytes) > quota).then(|| {
+            format!(
+                "would exceed its size quota: {} of {} used, {} more requested",
+                format(self.bytes),
+                format(quota),
+                format(bytes)
+            )
+        })
+    }
+}
+
+/// The arguments of [`crate::Action::ChangeTenant`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangeTenant {
+    /// The new settings.
+    #[serde(rename = "wish")]
+    pub spec: StoredTenantSpec,
+    /// Expected revision.
+    pub expect: Option<u64>,
+}
+
+/// The arguments of [`crate::Action::DeleteTenant`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DeleteTenant {
+    /// Tenant name.
+    pub name: String,
+    /// Expected revision.
+    pub expect: Option<u64>,
+}
+
+/// A tenant's quotas and allowed pools.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoredTenantSpec {
+    /// Tenant name.
+    pub name: String,
+    /// The pools that the tenant's volumes may use, sorted. Empty allows all pools.
+    pub pools: Vec<String>,
+    /// Maximum total size of the tenant's volumes, in bytes, regardless of their replica count. `None` means
+    /// no limit.
+    #[serde(rename = "most_bytes")]
+    pub max_bytes: Option<u64>,
+    /// Maximum number of volumes. `None` means no limit.
+    #[serde(rename = "most_volumes")]
+    pub max_volumes: Option<u64>,
+    /// Maximum number of snapshots. `None` means no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "most_snapshots")]
+    pub max_snapshots: Option<u64>,
+}
+
+/// Loads a tenant by name.
+pub fn tenant<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Tenant>> {
+    query(TENANT, name).optional(conn)
+}
+
+/// Loads all tenants, ordered by name.
+pub fn all(conn: &mut SqliteConnection) -> Loading<'_, Vec<Tenant>> {
+    Box::pin(async move { tenants(conn, "", u64::MAX).await })
+}
+
+/// Loads up to `limit` tenants whose names sort after `after`, ordered by name.
+pub fn tenants<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Tenant>> {
+    query(TENANTS, (after, limit)).all(conn)
+}
+
+impl Apply<'_> {
+    pub(crate) async fn create_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult {
+        let object = Object::new(Kind::Tenant, &spec.name);
+        if let Some(found) = tenant(self.conn, &spec.name).await? {
+            if found.spec == *spec {
+                return Ok(Outcome::Unchanged);
+            }
+            return Err(object.exists("it has different quotas or allowed pools"));
+        }
+        if self.dry_run {
+            return Ok(Outcome::Created);
+        }
+        self.store_tenant(spec).await?;
+        self.info("tenant-created", &object, "The tenant was created.")
+            .await?;
+        Ok(Outcome::Created)
+    }
+
+    pub(crate) async fn change_tenant(
+        &mut self,
+        spec: &StoredTenantSpec,
+        expect: Option<u64>,
+    ) -> ApplyResult {
+        let object = Object::new(Kind::Tenant, &spec.name);
+        let found = self.require_tenant(&spec.name).await?;
+        if found.spec == *spec {
+            return Ok(Outcome::Unchanged);
+        }
+        expect_revision(&object, expect, found.revision)?;
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        self.store_tenant(spec).await?;
+        self.info(
+            "tenant-changed",
+            &object,
+            "The tenant's quotas or allowed pools were changed.",
+        )
+        .await?;
+        Ok(Outcome::Changed)
+    }
+
+    async fn store_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult<()> {
+        self.run(
+            SET_TENANT,
+            (
+                &spec.name,
+                Json(&spec.pools),
+                spec.max_bytes,
+                spec.max_volumes,
+                spec.max_snapshots,
+                self.at,
+                self.index,
+            ),
+        )
+        .await
+    }
+
+    /// Deletes a tenant that has no volumes, snapshots or nodes, and revokes its tokens.
+    pub(crate) async fn delete_tenant(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
+        let object = Object::new(Kind::Tenant, name);
+        let found = self.require_tenant(name).await?;
+        expect_revision(&object, expect, found.revision)?;
+        let usage = [
+            (found.volumes, "volume"),
+            (found.snapshots, "snapshot"),
+            (found.nodes, "node"),
+        ];
+        if let Some((number, noun)) = usage.into_iter().find(|(number, _)| *number > 0) {
+            return Err(object.in_use(format!("it has {}", count(number, noun))));
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        for statement in [DELETE_TENANT, DELETE_TENANT_TOKENS, DELETE_TENANT_JOIN_TOKENS] {
+            self.run(statement, name).await?;
+        }
+        self.unmap_tenant(name).await?;
+        self.revoke_remotes(name).await?;
+        self.info(
+            "tenant-deleted",
+            &object,
+            "The tenant was deleted and its tokens were revoked.",
+        )
+        .await?;
+        Ok(Outcome::Changed)
+    }
+
+    pub(crate) async fn require_tenant(&mut self, name: &str) -> ApplyResult<Tenant> {
+        let found = tenant(self.conn, name).await?;
+        found.ok_or_else(|| Object::new(Kind::Tenant, name).not_found())
+    }
+
+    /// Whether objects of `tenant` are visible to the issuer of the command.
+    pub(crate) fn can_see(&self, tenant: Option<&str>) -> bool {
+        self.tenant.is_none_or(|own| Some(own) == tenant)
+    }
+
+    /// Checks that a tenant's quota allows the additional volumes and bytes, and that it may use the pools of
+    /// `placements`.
+    pub(crate) async fn check_quota(
+        &mut self,
+        tenant: Option<&str>,
+        (volumes, bytes): (u64, u64),
+        placements: &[Placement],
+    ) -> ApplyResult<()> {
+        let Some(name) = tenant else { return Ok(()) };
+        let found = self.require_tenant(name).await?;
+        let object = Object::new(Kind::Tenant, name);
+        if let Some(reason) = found.quota_violation(volumes, bytes) {
+            return Err(object.over_quota(reason));
+        }
+        let pools = &found.spec.pools;
+        let foreign = placements
+            .iter()
+            .find(|placement| !pools.is_empty() && !pools.contains(&placement.pool));
+        if let Some(placement) = foreign {
+            return Err(object.over_quota(format!("is not allowed to use pool {}", placement.pool)));
+        }
+        Ok(())
+    }
+
+    /// Checks that a tenant's node only attaches that tenant's volumes. A node without a tenant may attach
+    /// any volume.
+    pub(crate) fn check_node_tenant(volume: &Volume, node: &Node) -> ApplyResult<()> {
+        match &node.tenant {
+            Some(tenant) if volume.spec.tenant.as_ref() != Some(tenant) => {
+                let object = Object::new(Kind::Node, &node.name);
+                let state = format!("belongs to tenant {tenant}, but volume {} does not", volume.name);
+                Err(object.wrong_state(state))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The sector size and the wrapped key of a volume.
+
+use stor_replication::ids::VolumeId;
+
+use super::{Volume, VolumeFormat};
+use crate::context::{Apply, ApplyResult};
+use crate::db::{Json, statements};
+use crate::feature_version::{REPLICA_REPAIR, VOLUME_FORMATS};
+use crate::outcome::{Object, Outcome};
+
+statements! {
+    SET_VOLUME_FORMAT = "UPDATE volumes SET format = ?, revision = ? WHERE id = ?";
+}
+
+impl Apply<'_> {
+    /// Rejects a format that an older controller would ignore.
+    pub(crate) fn require_format_support(&self, format: &VolumeFormat, object: &Object) -> ApplyResult<()> {
+        self.require_feature_version(if format.is_default() { 0 } else { VOLUME_FORMATS }, object)
+    }
+
+    /// Like [`Self::require_format_support`], for the sector size of a class.
+    pub(crate) fn require_sector_size_support(&self, size: Option<u32>, object: &Object) -> ApplyResult<()> {
+        self.require_feature_version(size.map_or(0, |_| VOLUME_FORMATS), object)
+    }
+
+    pub(crate) async fn set_format(&mut self, volume: VolumeId, format: &VolumeFormat) -> ApplyResult<()> {
+        self.run(SET_VOLUME_FORMAT, (Json(format), self.index, volume))
+            .await
+    }
+
+    pub(crate) async fn rekey_volume(&mut self, name: &str, old: &str, new: &str) -> ApplyResult {
+        let (volume, object) = self.volume_to_change(name, None).await?;
+        self.require_feature_version(VOLUME_FORMATS, &object)?;
+        let state = match volume.format.wrapped_key.as_deref() {
+            Some(current) if current == new => return Ok(Outcome::Unchanged),
+            Some(current) if current == old => None,
+            Some(_) => Some("has been given another key since it was read"),
+            None => Some("is not encrypted"),
+        };
+        if let Some(state) = state.map(str::to_owned) {
+            return Err(object.wrong_state(state));
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        let format = VolumeFormat {
+            wrapped_key: Some(new.to_owned()),
+            ..volume.format.clone()
+        };
+        self.set_format(volume.row.volume, &format).await?;
+        for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
+            self.touch(node).await?;
+        }
+        if self.feature_version >= REPLICA_REPAIR {
+            // The replicas record the wrapped key.
+            self.touch_replica_nodes(&volume).await?;
+        }
+        let message = format!("The key of volume {name} was changed.");
+        self.info("volume-changed", &object, &message).await?;
+        Ok(Outcome::Changed)
+    }
+}
+
+/// Describes how a requested format differs from that of an existing volume. Wrapped keys are not compared,
+/// because a client that repeats its request generates another one.
+pub(super) fn difference(volume: &Volume, requested: &VolumeFormat) -> Option<String> {
+    let current = &volume.format;
+    match (&current.wrapped_key, &requested.wrapped_key) {
+        (Some(_), None) => Some("it is encrypted".to_owned()),
+        (None, Some(_)) => Some("it is not encrypted".to_owned()),
+        _ => (current.sector_size != requested.sector_size)
+            .then(|| format!("its sector size is {}", current.sector_bytes())),
+    }
+}
