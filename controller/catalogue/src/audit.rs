@@ -33,7 +33,7 @@ const MAX_TEXT_CHARS: usize = 300;
 const MAX_LOGIN_ENTRIES: u32 = 2000;
 
 statements! {
-    ADD_AUDIT = "INSERT INTO audit (seq, time, who, origin, request, change, outcome) \
+    pub(crate) ADD_AUDIT = "INSERT INTO audit (seq, time, who, origin, request, change, outcome) \
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ?, ? FROM audit";
     TRIM_AUDIT = "DELETE FROM audit WHERE seq <= (SELECT MAX(seq) FROM audit) - ?";
     TRIM_AUDIT_TO_COUNT = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq \
@@ -302,19 +302,15 @@ impl Apply<'_> {
         }
         let summary = Summary::of(action);
         let change = summary.change(self.conn).await?;
-        query(
-            ADD_AUDIT,
-            (
-                self.at,
-                stored_text(&principal.actor),
-                stored_text(&principal.origin),
-                stored_text(&principal.request),
-                change,
-                summary.outcome(reply),
-            ),
-        )
-        .execute(self.conn)
-        .await?;
+        let values = (
+            self.at,
+            stored_text(&principal.actor),
+            stored_text(&principal.origin),
+            stored_text(&principal.request),
+            change,
+            summary.outcome(reply),
+        );
+        query(ADD_AUDIT, values).execute(self.conn).await?;
         self.trim_audit(action).await
     }
 

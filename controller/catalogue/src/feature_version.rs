@@ -3,7 +3,7 @@
 //! All controllers must apply the log identically during a rolling upgrade. New apply behaviour is therefore
 //! gated by this version, which the leader raises through the log ([`crate::Action::RaiseFeatureVersion`]) once every
 //! controller supports it. To add a command or change what one does: raise [`NEWEST`], name the new version
-//! below, and return it from [`crate::Action::required_version`]. New behaviour of an existing command also compares the
+//! below, and put it in the command's row in `command.rs`. New behaviour of an existing command also compares the
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
@@ -69,3 +69,8 @@ pub const TEAMS: u32 = 17;
 /// Damage passes to snapshots, to retention and to all backups that share it. A replica is suspect until a scrub has
 /// checked it to the end, and a snapshot replica can be checked before a volume is made from it.
 pub const VERDICTS: u32 = 18;
+
+/// `version` if a command uses the feature, and otherwise 0.
+pub(crate) fn when(is_used: bool, version: u32) -> u32 {
+    if is_used { version } else { 0 }
+}

@@ -210,20 +210,17 @@ impl Apply<'_> {
         self.check_annotation_limit(&object, owner.as_deref(), added)
             .await?;
         if !self.dry_run {
-            self.run(
-                SET_ANNOTATION,
-                (
-                    write.kind.word(),
-                    &write.name,
-                    &owner,
-                    write.keep,
-                    stored.as_ref().map_or(self.at, |stored| stored.created.as_str()),
-                    self.index,
-                    bytes,
-                    &write.value,
-                ),
-            )
-            .await?;
+            let values = (
+                write.kind.word(),
+                &write.name,
+                &owner,
+                write.keep,
+                stored.as_ref().map_or(self.at, |stored| stored.created.as_str()),
+                self.index,
+                bytes,
+                &write.value,
+            );
+            self.run(SET_ANNOTATION, values).await?;
         }
         Ok(stored.map_or(Outcome::Created, |_| Outcome::Changed))
     }

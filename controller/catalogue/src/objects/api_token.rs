@@ -183,21 +183,18 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            ADD_API_TOKEN,
-            (
-                &new.name,
-                &new.id,
-                &new.secret,
-                new.role.word(),
-                self.at,
-                &new.expires,
-                &new.tenant,
-                &new.ca_fingerprint,
-                self.index,
-            ),
-        )
-        .await?;
+        let values = (
+            &new.name,
+            &new.id,
+            &new.secret,
+            new.role.word(),
+            self.at,
+            &new.expires,
+            &new.tenant,
+            &new.ca_fingerprint,
+            self.index,
+        );
+        self.run(ADD_API_TOKEN, values).await?;
         for network in &new.networks {
             self.run(ADD_SOURCE_NETWORK, (network, &new.name)).await?;
         }

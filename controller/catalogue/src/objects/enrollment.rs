@@ -137,19 +137,16 @@ impl Apply<'_> {
         self.run(DROP_OLD_TOKENS, self.at).await?;
         self.run(TRIM_TOKENS, (&new.role, &new.name, MAX_TOKENS_PER_NAME - 1))
             .await?;
-        self.run(
-            ADD_TOKEN,
-            (
-                &new.id,
-                &new.secret,
-                &new.role,
-                &new.name,
-                &new.expires,
-                &new.tenant,
-                &new.ca_fingerprint,
-            ),
-        )
-        .await?;
+        let values = (
+            &new.id,
+            &new.secret,
+            &new.role,
+            &new.name,
+            &new.expires,
+            &new.tenant,
+            &new.ca_fingerprint,
+        );
+        self.run(ADD_TOKEN, values).await?;
         let object = Object::new(kind(&new.role), &new.name);
         let message = format!(
             "A join token for {object} was created; it is valid until {}.",
@@ -166,19 +163,16 @@ impl Apply<'_> {
             return Ok(Outcome::Created);
         }
         self.run(DELETE_TENANT_JOIN_TOKENS, tenant).await?;
-        self.run(
-            ADD_TOKEN,
-            (
-                &new.id,
-                &new.secret,
-                &new.role,
-                "",
-                &new.expires,
-                &new.tenant,
-                &new.ca_fingerprint,
-            ),
-        )
-        .await?;
+        let values = (
+            &new.id,
+            &new.secret,
+            &new.role,
+            "",
+            &new.expires,
+            &new.tenant,
+            &new.ca_fingerprint,
+        );
+        self.run(ADD_TOKEN, values).await?;
         let object = Object::new(Kind::Tenant, tenant);
         let message =
             "A join token for the tenant's diskless nodes was created; the previous token is revoked.";

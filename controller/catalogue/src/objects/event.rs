@@ -3,14 +3,13 @@
 //! Of routine work, only the failures become events. Hourly backups of 100 volumes would otherwise displace all
 //! other events within a day.
 
-use sqlx::sqlite::SqliteRow;
-use sqlx::{FromRow, Row, SqliteConnection};
+use sqlx::SqliteConnection;
 use stor_api::objects::Severity;
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::context::{Apply, ApplyResult};
-use crate::db::{Loading, Result, query, statements};
+use crate::db::{Loading, from_columns, query, statements};
 use crate::feature_version::SCHEDULE_CONTROLS;
 use crate::log_filter::LogFilter;
 use crate::objects::backup::Job;
@@ -59,18 +58,7 @@ pub struct Event {
     pub message: String,
 }
 
-impl FromRow<'_, SqliteRow> for Event {
-    fn from_row(row: &SqliteRow) -> Result<Self> {
-        Ok(Self {
-            seq: row.try_get("seq")?,
-            time: row.try_get("time")?,
-            severity: row.try_get("severity")?,
-            kind: row.try_get("kind")?,
-            object: row.try_get("object")?,
-            message: row.try_get("message")?,
-        })
-    }
-}
+from_columns! { Event: seq, time, severity, kind, object, message }
 
 /// Loads up to `limit` events with sequence numbers above `after`, oldest first.
 pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<Event>> {
@@ -181,12 +169,9 @@ impl Apply<'_> {
     /// Records a warning unless an identical event exists. For reports that a node repeats to every new
     /// leader.
     pub(crate) async fn warn_once(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult {
-        let existing: Option<i64> = query(
-            EVENT_EXISTS,
-            (kind, format!("{}/{}", object.kind.word(), object.name), message),
-        )
-        .optional_value(self.conn)
-        .await?;
+        let existing: Option<i64> = query(EVENT_EXISTS, (kind, key(object), message))
+            .optional_value(self.conn)
+            .await?;
         if existing.is_some() {
             return Ok(Outcome::Unchanged);
         }
@@ -216,17 +201,13 @@ impl Apply<'_> {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        self.run(
-            INSERT_EVENT,
-            (
-                self.at,
-                severity_name,
-                kind,
-                format!("{}/{}", object.kind.word(), object.name),
-                message,
-            ),
-        )
-        .await?;
+        self.run(INSERT_EVENT, (self.at, severity_name, kind, key(object), message))
+            .await?;
         self.run(TRIM_EVENTS, MAX_EVENTS).await
     }
+}
+
+/// How an event names its object, such as `volume/db1`.
+fn key(object: &Object) -> String {
+    format!("{}/{}", object.kind.word(), object.name)
 }

@@ -9,7 +9,7 @@ use stor_backup::Settings;
 
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
-use crate::feature_version::BACKUPS;
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS, when};
 use crate::objects::schedule;
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -67,6 +67,13 @@ pub struct StoredRemoteSpec {
 }
 
 impl StoredRemoteSpec {
+    /// The feature version from which every controller knows these settings.
+    pub(crate) fn required_version(&self) -> u32 {
+        BACKUPS
+            .max(when(self.settings.repository_id.is_some(), BACKUP_CHECKS))
+            .max(when(self.has_routing(), SCHEDULE_CONTROLS))
+    }
+
     /// Whether it has a proxy or virtual-hosted addressing. Release 0.2.0 would ignore both.
     pub fn has_routing(&self) -> bool {
         self.settings.proxy.is_some() || self.settings.virtual_hosted

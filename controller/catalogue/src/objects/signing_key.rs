@@ -7,7 +7,6 @@ use stor_attach_token::PublicKey;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, Result, parsed, query, statements};
-use crate::objects::node::TOUCH_NODES;
 use crate::outcome::{Kind, Object, Outcome};
 
 /// Maximum number of retired keys that are kept. A token signed with a retired key can still reopen its epoch
@@ -108,6 +107,6 @@ impl Apply<'_> {
     /// Trims the retired keys and notifies all nodes, because every node that serves replicas needs the keys.
     async fn signing_keys_changed(&mut self) -> ApplyResult<()> {
         self.run(TRIM_SIGNING_KEYS, MAX_RETIRED_KEYS).await?;
-        self.run(TOUCH_NODES, self.index).await
+        self.touch_all().await
     }
 }

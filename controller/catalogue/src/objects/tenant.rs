@@ -196,29 +196,22 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.store_tenant(spec).await?;
-        self.info(
-            "tenant-changed",
-            &object,
-            "The tenant's quotas or allowed pools were changed.",
-        )
-        .await?;
+        let message = "The tenant's quotas or allowed pools were changed.";
+        self.info("tenant-changed", &object, message).await?;
         Ok(Outcome::Changed)
     }
 
     async fn store_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult<()> {
-        self.run(
-            SET_TENANT,
-            (
-                &spec.name,
-                Json(&spec.pools),
-                spec.max_bytes,
-                spec.max_volumes,
-                spec.max_snapshots,
-                self.at,
-                self.index,
-            ),
-        )
-        .await
+        let values = (
+            &spec.name,
+            Json(&spec.pools),
+            spec.max_bytes,
+            spec.max_volumes,
+            spec.max_snapshots,
+            self.at,
+            self.index,
+        );
+        self.run(SET_TENANT, values).await
     }
 
     /// Deletes a tenant that has no volumes, snapshots or nodes, and revokes its tokens.
@@ -242,12 +235,8 @@ impl Apply<'_> {
         }
         self.unmap_tenant(name).await?;
         self.revoke_remotes(name).await?;
-        self.info(
-            "tenant-deleted",
-            &object,
-            "The tenant was deleted and its tokens were revoked.",
-        )
-        .await?;
+        let message = "The tenant was deleted and its tokens were revoked.";
+        self.info("tenant-deleted", &object, message).await?;
         Ok(Outcome::Changed)
     }
 

@@ -217,17 +217,14 @@ impl Apply<'_> {
     }
 
     async fn insert_transfer(&mut self, transfer: &Transfer) -> ApplyResult<()> {
-        self.run(
-            INSERT_TRANSFER,
-            (
-                transfer.id,
-                transfer.volume,
-                transfer.snapshot,
-                transfer.is_temporary,
-                &transfer.tenant,
-            ),
-        )
-        .await
+        let values = (
+            transfer.id,
+            transfer.volume,
+            transfer.snapshot,
+            transfer.is_temporary,
+            &transfer.tenant,
+        );
+        self.run(INSERT_TRANSFER, values).await
     }
 
     async fn require_transfer(&mut self, id: Uuid) -> ApplyResult<(Transfer, Option<Volume>)> {

@@ -141,11 +141,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            INSERT_WEBHOOK,
-            (&spec.name, Json(spec), Json(&Outbox::default()), self.index),
-        )
-        .await?;
+        let values = (&spec.name, Json(spec), Json(&Outbox::default()), self.index);
+        self.run(INSERT_WEBHOOK, values).await?;
         let message = format!("Webhook {} was created.", spec.name);
         self.info("webhook-created", &object, &message).await?;
         Ok(Outcome::Created)

@@ -7,7 +7,7 @@ use crate::annotation::{Annotation, AnnotationWrite, DeleteAnnotation};
 use crate::class::DeleteClass;
 use crate::command::By;
 use crate::node::DeleteNode;
-use crate::snapshot::{DELETE_SNAPSHOT, DeleteSnapshot};
+use crate::snapshot::DeleteSnapshot;
 use crate::tenant::DeleteTenant;
 use crate::volume::{DeleteVolume, ForcedDelete};
 
@@ -316,7 +316,7 @@ async fn annotation_stays_until_the_last_snapshot_of_its_name_is_gone() {
         run_as(&mut c, None, action).await.unwrap();
     }
     for (group, stays) in [(1, true), (2, false)] {
-        let removal = sqlx::query(DELETE_SNAPSHOT).bind(of(group, 1).to_string());
+        let removal = sqlx::query("DELETE FROM snapshots WHERE id = ?").bind(of(group, 1).to_string());
         assert_eq!(removal.execute(&mut c.conn).await.unwrap().rows_affected(), 1);
         assert_eq!(get(&mut c, Snapshot, "v1@a").await.is_some(), stays);
     }

@@ -82,17 +82,14 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            ADD_SECONDARY,
-            (
-                attach.volume,
-                &attach.node,
-                self.index,
-                &attach.transport,
-                attach.read_only,
-            ),
-        )
-        .await?;
+        let values = (
+            attach.volume,
+            &attach.node,
+            self.index,
+            &attach.transport,
+            attach.read_only,
+        );
+        self.run(ADD_SECONDARY, values).await?;
         self.touch(&attach.node).await?;
         let details = describe_mode(&attach.transport, attach.read_only);
         let message = format!(
@@ -177,18 +174,15 @@ impl Apply<'_> {
         volume: VolumeId,
         (node, attachment): (&str, &Attachment),
     ) -> ApplyResult<()> {
-        self.run(
-            MARK_FENCED,
-            (
-                volume,
-                node,
-                attachment.number,
-                &attachment.transport,
-                attachment.read_only,
-                self.index,
-            ),
-        )
-        .await?;
+        let values = (
+            volume,
+            node,
+            attachment.number,
+            &attachment.transport,
+            attachment.read_only,
+            self.index,
+        );
+        self.run(MARK_FENCED, values).await?;
         self.touch(node).await
     }
 
@@ -239,19 +233,16 @@ impl Apply<'_> {
         volume: VolumeId,
         attachment: &Attachment,
     ) -> ApplyResult<()> {
-        self.run(
-            SET_ATTACHMENT,
-            (
-                volume,
-                &attachment.transport,
-                attachment.read_only,
-                attachment.purpose.word(),
-                attachment.detaching,
-                attachment.shared,
-                attachment.number,
-            ),
-        )
-        .await
+        let values = (
+            volume,
+            &attachment.transport,
+            attachment.read_only,
+            attachment.purpose.word(),
+            attachment.detaching,
+            attachment.shared,
+            attachment.number,
+        );
+        self.run(SET_ATTACHMENT, values).await
     }
 
     /// Lists as fenced the nodes that lose the volume when another node attaches it under a new epoch. Their

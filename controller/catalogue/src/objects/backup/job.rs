@@ -153,11 +153,8 @@ impl Apply<'_> {
         (backup, snapshot): (&BackupName, Uuid),
         reason: &str,
     ) -> ApplyResult<()> {
-        self.run(
-            SET_BACKUP_DAMAGE,
-            (&job.remote, Json(backup), subjects(&job.task).0, snapshot, reason),
-        )
-        .await
+        let values = (&job.remote, Json(backup), subjects(&job.task).0, snapshot, reason);
+        self.run(SET_BACKUP_DAMAGE, values).await
     }
 
     /// Forgets the damage of one backup, or of all backups in the remote.
@@ -313,16 +310,13 @@ impl Apply<'_> {
     async fn update_schedule(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let run = job.task.run();
         if matches!((&job.task, &result.error), (Task::Backup(_), None)) {
-            self.run(
-                CLEAR_BACKUP_FAILURES,
-                (
-                    &job.backup.volume,
-                    &job.remote,
-                    run.map(|run| run.schedule_id),
-                    run.map(|run| run.planned),
-                ),
-            )
-            .await?;
+            let values = (
+                &job.backup.volume,
+                &job.remote,
+                run.map(|run| run.schedule_id),
+                run.map(|run| run.planned),
+            );
+            self.run(CLEAR_BACKUP_FAILURES, values).await?;
         }
         let exists = self.schedule_of(run).await?.is_some();
         let Some(run) = run.filter(|_| exists) else {
@@ -368,12 +362,8 @@ impl Apply<'_> {
         if self.feature_version < BACKUPS {
             return Ok(());
         }
-        let ids: Vec<String> = query(
-            DISPOSABLE_SNAPSHOTS,
-            (volume.row.volume, volume.properties.get(SCHEDULE_PROPERTY)),
-        )
-        .values(self.conn)
-        .await?;
+        let values = (volume.row.volume, volume.properties.get(SCHEDULE_PROPERTY));
+        let ids: Vec<String> = query(DISPOSABLE_SNAPSHOTS, values).values(self.conn).await?;
         for id in ids.iter().filter_map(|id| id.parse().ok()) {
             self.delete_snapshot_if_unused(SnapshotId(id)).await?;
         }

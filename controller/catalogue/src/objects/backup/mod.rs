@@ -180,11 +180,8 @@ pub fn latest_job<'a>(
     kind: BackupJobKind,
     backup: &'a BackupName,
 ) -> Loading<'a, Option<Job>> {
-    query(
-        LATEST_BACKUP_JOB,
-        (remote, kind.word(), &backup.volume, &backup.name, &backup.tenant),
-    )
-    .optional(conn)
+    let values = (remote, kind.word(), &backup.volume, &backup.name, &backup.tenant);
+    query(LATEST_BACKUP_JOB, values).optional(conn)
 }
 
 /// Loads the job that restores or restored a volume.

@@ -270,24 +270,21 @@ impl Apply<'_> {
             Task::Restore { target, .. } => Some(target),
             Task::Backup(_) | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => None,
         };
-        self.run(
-            INSERT_BACKUP_JOB,
-            (
-                id,
-                remote,
-                Json(task),
-                backup::kind_of(task).word(),
-                volume,
-                first.volume,
-                names.join(","),
-                snapshots.join(","),
-                target,
-                task.run().map(|run| run.schedule_id),
-                first.tenant,
-                self.at,
-            ),
-        )
-        .await
+        let values = (
+            id,
+            remote,
+            Json(task),
+            backup::kind_of(task).word(),
+            volume,
+            first.volume,
+            names.join(","),
+            snapshots.join(","),
+            target,
+            task.run().map(|run| run.schedule_id),
+            first.tenant,
+            self.at,
+        );
+        self.run(INSERT_BACKUP_JOB, values).await
     }
 }
 

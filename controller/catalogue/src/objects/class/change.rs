@@ -44,25 +44,22 @@ impl Apply<'_> {
         if !has_same_placement(&class.spec, spec) {
             self.run(PIN_CLASS, (Json(&class.spec), &spec.name)).await?;
         }
-        self.run(
-            UPDATE_CLASS,
-            (
-                spec.replicas,
-                &spec.pool,
-                Json(&spec.tags),
-                &spec.transport,
-                &spec.anti_affinity,
-                &spec.affinity,
-                spec.scrub_days,
-                spec.sector_size,
-                spec.checksums,
-                Json(&spec.timeouts),
-                spec.locality,
-                self.index,
-                &spec.name,
-            ),
-        )
-        .await?;
+        let values = (
+            spec.replicas,
+            &spec.pool,
+            Json(&spec.tags),
+            &spec.transport,
+            &spec.anti_affinity,
+            &spec.affinity,
+            spec.scrub_days,
+            spec.sector_size,
+            spec.checksums,
+            Json(&spec.timeouts),
+            spec.locality,
+            self.index,
+            &spec.name,
+        );
+        self.run(UPDATE_CLASS, values).await?;
         if spec.timeouts != class.spec.timeouts {
             self.publish_timeouts(&spec.name).await?;
         }
@@ -98,35 +95,28 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            INSERT_CLASS,
-            (
-                &spec.name,
-                spec.replicas,
-                &spec.pool,
-                Json(&spec.tags),
-                &spec.transport,
-                &spec.anti_affinity,
-                &spec.affinity,
-                spec.scrub_days,
-                spec.sector_size,
-                spec.checksums,
-                Json(&spec.timeouts),
-                spec.locality,
-                self.index,
-            ),
-        )
-        .await?;
+        let values = (
+            &spec.name,
+            spec.replicas,
+            &spec.pool,
+            Json(&spec.tags),
+            &spec.transport,
+            &spec.anti_affinity,
+            &spec.affinity,
+            spec.scrub_days,
+            spec.sector_size,
+            spec.checksums,
+            Json(&spec.timeouts),
+            spec.locality,
+            self.index,
+        );
+        self.run(INSERT_CLASS, values).await?;
         // Volumes may remain from a deleted class of this name.
         if !spec.timeouts.is_default() {
             self.publish_timeouts(&spec.name).await?;
         }
-        self.info(
-            "class-created",
-            &object,
-            &format!("Class {} was created.", spec.name),
-        )
-        .await?;
+        let message = format!("Class {} was created.", spec.name);
+        self.info("class-created", &object, &message).await?;
         Ok(Outcome::Created)
     }
 

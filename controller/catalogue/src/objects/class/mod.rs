@@ -8,8 +8,10 @@ use sqlx::{FromRow, Row, SqliteConnection};
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, Result, json, query, statements};
+use crate::feature_version::{CHECKSUMS, CLASS_TIMEOUTS, LOCALITY, VOLUME_FORMATS, when};
 use crate::objects::volume::RateLimits;
 use crate::outcome::{Kind, Object};
+
 pub(crate) use change::*;
 
 statements! {
@@ -113,6 +115,14 @@ pub struct StoredClassSpec {
 }
 
 impl StoredClassSpec {
+    /// The feature version from which every controller knows these settings.
+    pub(crate) fn required_version(&self) -> u32 {
+        when(self.sector_size.is_some(), VOLUME_FORMATS)
+            .max(when(!self.timeouts.is_default(), CLASS_TIMEOUTS))
+            .max(when(self.checksums.is_some(), CHECKSUMS))
+            .max(when(self.locality, LOCALITY))
+    }
+
     /// Describes each setting that differs from `old`, as in "replicas from 2 to 3".
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
         let millis = |ms: u32| format!("{ms} ms");

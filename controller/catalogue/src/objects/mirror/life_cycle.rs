@@ -174,16 +174,13 @@ impl Apply<'_> {
             }
         }
         mirror.revision = self.index;
-        self.run(
-            SET_MIRROR,
-            (
-                mirror.volume,
-                Json(&mirror),
-                (!mirror.is_deleted).then_some(&mirror.remote),
-                mirror.is_standby(),
-            ),
-        )
-        .await?;
+        let values = (
+            mirror.volume,
+            Json(&mirror),
+            (!mirror.is_deleted).then_some(&mirror.remote),
+            mirror.is_standby(),
+        );
+        self.run(SET_MIRROR, values).await?;
         for id in mirror.obsolete {
             self.delete_snapshot_if_unused(id).await?;
         }

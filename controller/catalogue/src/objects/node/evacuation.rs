@@ -56,11 +56,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.run(
-            SET_NODE_EVACUATION,
-            (mode.map(EvacuationMode::word), self.index, name),
-        )
-        .await?;
+        let values = (mode.map(EvacuationMode::word), self.index, name);
+        self.run(SET_NODE_EVACUATION, values).await?;
         let object = Object::new(Kind::Node, name);
         let (severity, kind, message) = match mode {
             Some(EvacuationMode::Drain) => (

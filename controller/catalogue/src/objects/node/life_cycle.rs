@@ -62,19 +62,16 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            INSERT_NODE,
-            (
-                &spec.name,
-                &spec.address,
-                spec.kind.word(),
-                Json(&spec.properties),
-                self.index,
-                self.index,
-                &spec.tenant,
-            ),
-        )
-        .await?;
+        let values = (
+            &spec.name,
+            &spec.address,
+            spec.kind.word(),
+            Json(&spec.properties),
+            self.index,
+            self.index,
+            &spec.tenant,
+        );
+        self.run(INSERT_NODE, values).await?;
         let message = format!("Node {} was registered at {}.", spec.name, spec.address);
         self.info("node-registered", &object, &message).await?;
         Ok(Outcome::Created)
@@ -209,19 +206,16 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.run(
-            UPDATE_NODE_INFO,
-            (
-                &info.data_address,
-                &info.version,
-                &info.boot_id,
-                Json(&info.transports),
-                rejoins,
-                self.index,
-                name,
-            ),
-        )
-        .await?;
+        let values = (
+            &info.data_address,
+            &info.version,
+            &info.boot_id,
+            Json(&info.transports),
+            rejoins,
+            self.index,
+            name,
+        );
+        self.run(UPDATE_NODE_INFO, values).await?;
         if node.data_address != info.data_address {
             self.run(TOUCH_OWNERS, (self.index, name)).await?;
         }

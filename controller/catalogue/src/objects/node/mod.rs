@@ -16,8 +16,7 @@ pub use commands::*;
 
 statements! {
     /// Marks the desired state of every node as possibly changed.
-    pub(crate) TOUCH_NODES = "UPDATE nodes SET desired = ?";
-    TOUCH_ALL = "UPDATE nodes SET desired = ?";
+    TOUCH_NODES = "UPDATE nodes SET desired = ?";
     NODES = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
         leaving, cordoned, offline_since, rejoins, tenant, desired, revision FROM nodes ORDER BY name";
     NODE = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
@@ -170,7 +169,7 @@ pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec
 
 impl Apply<'_> {
     pub(crate) async fn touch_all(&mut self) -> ApplyResult<()> {
-        self.run(TOUCH_ALL, self.index).await
+        self.run(TOUCH_NODES, self.index).await
     }
 
     /// Marks the desired state of a node as possibly changed.

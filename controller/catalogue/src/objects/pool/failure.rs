@@ -129,19 +129,16 @@ impl Apply<'_> {
         self.abandon_snapshot_replicas(&object, (node, Some(name)), true)
             .await?;
         self.run(MARK_REPLICAS_LOST, (name, node)).await?;
-        self.run(
-            REPLACE_POOL,
-            (
-                spec.kind.word(),
-                &spec.dir,
-                Json(&spec.devices),
-                spec.adopt,
-                self.index,
-                name,
-                node,
-            ),
-        )
-        .await?;
+        let values = (
+            spec.kind.word(),
+            &spec.dir,
+            Json(&spec.devices),
+            spec.adopt,
+            self.index,
+            name,
+            node,
+        );
+        self.run(REPLACE_POOL, values).await?;
         self.touch(node).await?;
         let message = format!(
             "The storage of pool {name} on node {node} was replaced by {}.",

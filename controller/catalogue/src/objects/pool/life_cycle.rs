@@ -37,21 +37,18 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            INSERT_POOL,
-            (
-                &spec.name,
-                &spec.node,
-                spec.kind.word(),
-                &spec.dir,
-                Json(&spec.devices),
-                spec.adopt,
-                Json(&spec.tags),
-                spec.overprovision_milli,
-                self.index,
-            ),
-        )
-        .await?;
+        let values = (
+            &spec.name,
+            &spec.node,
+            spec.kind.word(),
+            &spec.dir,
+            Json(&spec.devices),
+            spec.adopt,
+            Json(&spec.tags),
+            spec.overprovision_milli,
+            self.index,
+        );
+        self.run(INSERT_POOL, values).await?;
         // The event is recorded later, when the node reports the pool as ready or the pool is deleted before
         // that.
         self.touch(&spec.node).await?;

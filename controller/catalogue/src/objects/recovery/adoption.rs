@@ -91,7 +91,7 @@ impl Apply<'_> {
     pub(crate) async fn adopt_volume(&mut self, adoption: &Adoption) -> ApplyResult {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = volume::volume(self.conn, adoption.volume).await?;
-        self.require_format_support(&adoption.format, &object)?;
+        self.require_feature_version(adoption.format.required_version(), &object)?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -112,22 +112,19 @@ impl Apply<'_> {
         for replica in &adoption.replicas {
             // The backup may have been taken during a rollback that was later undone.
             self.run(DELETE_TOMBSTONE, (id, replica.replica)).await?;
-            self.run(
-                INSERT_ADOPTED_REPLICA,
-                (
-                    id,
-                    replica.replica,
-                    &replica.node,
-                    &replica.pool,
-                    replica.joined.is_some(),
-                    replica.joined,
-                    replica
-                        .joined
-                        .is_none()
-                        .then(|| EjectReason::Operator.to_string()),
-                ),
-            )
-            .await?;
+            let values = (
+                id,
+                replica.replica,
+                &replica.node,
+                &replica.pool,
+                replica.joined.is_some(),
+                replica.joined,
+                replica
+                    .joined
+                    .is_none()
+                    .then(|| EjectReason::Operator.to_string()),
+            );
+            self.run(INSERT_ADOPTED_REPLICA, values).await?;
         }
         self.store_adopted(adoption).await?;
         // The target may have been deleted since the backup, and must not take the volume from a later user.
@@ -226,42 +223,36 @@ impl Apply<'_> {
             tenant: adoption.tenant.clone(),
             ..StoredVolumeSpec::default()
         };
-        self.run(
-            INSERT_ADOPTED,
-            (
-                adoption.volume,
-                &adoption.name,
-                adoption.size,
-                adoption.lineage,
-                adoption.min_in_sync,
-                Json(&spec),
-                self.at,
-                self.index,
-                &adoption.tenant,
-            ),
-        )
-        .await
+        let values = (
+            adoption.volume,
+            &adoption.name,
+            adoption.size,
+            adoption.lineage,
+            adoption.min_in_sync,
+            Json(&spec),
+            self.at,
+            self.index,
+            &adoption.tenant,
+        );
+        self.run(INSERT_ADOPTED, values).await
     }
 
     /// Stores the row and the attachment of an adopted volume.
     async fn store_adopted(&mut self, adoption: &Adoption) -> ApplyResult<()> {
         let id = adoption.volume;
-        self.run(
-            UPDATE_VOLUME_ROW,
-            (
-                adoption.size,
-                adoption.view.epoch.0,
-                adoption.view.config,
-                adoption.owner.as_ref().map(|owner| &owner.node),
-                false,
-                false,
-                adoption.lineage,
-                adoption.min_in_sync,
-                self.index,
-                id,
-            ),
-        )
-        .await?;
+        let values = (
+            adoption.size,
+            adoption.view.epoch.0,
+            adoption.view.config,
+            adoption.owner.as_ref().map(|owner| &owner.node),
+            false,
+            false,
+            adoption.lineage,
+            adoption.min_in_sync,
+            self.index,
+            id,
+        );
+        self.run(UPDATE_VOLUME_ROW, values).await?;
         self.set_phase(adoption.volume, VolumePhase::Available).await?;
         if let Some(owner) = &adoption.owner {
             // The node may have been a secondary when the backup was taken.
@@ -270,17 +261,14 @@ impl Apply<'_> {
         match &adoption.owner {
             None => self.run(DELETE_ATTACHMENT, id).await,
             Some(owner) => {
-                self.run(
-                    SET_ADOPTED_ATTACHMENT,
-                    (
-                        id,
-                        &owner.transport,
-                        owner.read_only,
-                        owner.purpose.word(),
-                        owner.attachment,
-                    ),
-                )
-                .await
+                let values = (
+                    id,
+                    &owner.transport,
+                    owner.read_only,
+                    owner.purpose.word(),
+                    owner.attachment,
+                );
+                self.run(SET_ADOPTED_ATTACHMENT, values).await
             }
         }
     }

@@ -138,10 +138,7 @@ impl Apply<'_> {
         row: &VolumeRow,
         policy: MinInSyncPolicy,
     ) -> ApplyResult<()> {
-        self.run(
-            SET_MIN_IN_SYNC_POLICY,
-            (policy.explicit, policy.target, row.volume),
-        )
-        .await
+        let values = (policy.explicit, policy.target, row.volume);
+        self.run(SET_MIN_IN_SYNC_POLICY, values).await
     }
 }

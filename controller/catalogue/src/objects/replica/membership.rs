@@ -80,11 +80,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.run(
-            INSERT_UNSYNCED_REPLICA,
-            (id, next, &placement.node, &placement.pool, replaces),
-        )
-        .await?;
+        let values = (id, next, &placement.node, &placement.pool, replaces);
+        self.run(INSERT_UNSYNCED_REPLICA, values).await?;
         self.reserve_replica_number(id, replica).await?;
         let row = self.store_row(&volume, row).await?;
         self.touch(&placement.node).await?;

@@ -113,21 +113,18 @@ impl Apply<'_> {
             .locations
             .get(&replica)
             .map_or("", |location| location.pool.as_str());
-        self.run(
-            INSERT_TOMBSTONE,
-            (
-                volume.row.volume,
-                replica,
-                &volume.name,
-                &member.node,
-                pool,
-                volume.row.size,
-                volume.row.lineage,
-                allocated,
-                self.at,
-            ),
-        )
-        .await
+        let values = (
+            volume.row.volume,
+            replica,
+            &volume.name,
+            &member.node,
+            pool,
+            volume.row.size,
+            volume.row.lineage,
+            allocated,
+            self.at,
+        );
+        self.run(INSERT_TOMBSTONE, values).await
     }
 
     /// Removes a tombstone after its node has deleted the replica. Returns whether the tombstone existed.

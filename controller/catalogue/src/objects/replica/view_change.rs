@@ -98,22 +98,19 @@ impl Apply<'_> {
         row.revision = self.index;
         self.raise_min_in_sync_if_due(before, &mut row).await?;
         let id = row.volume;
-        self.run(
-            UPDATE_VOLUME_ROW,
-            (
-                row.size,
-                row.view.epoch.0,
-                row.view.config.0,
-                &row.owner,
-                row.clean,
-                row.clean_before,
-                row.lineage,
-                row.min_in_sync,
-                row.revision,
-                id,
-            ),
-        )
-        .await?;
+        let values = (
+            row.size,
+            row.view.epoch.0,
+            row.view.config.0,
+            &row.owner,
+            row.clean,
+            row.clean_before,
+            row.lineage,
+            row.min_in_sync,
+            row.revision,
+            id,
+        );
+        self.run(UPDATE_VOLUME_ROW, values).await?;
         for (replica, member) in &row.replicas {
             if before.row.replicas.get(replica) != Some(member) {
                 self.store_member(id, *replica, member).await?;
@@ -141,20 +138,17 @@ impl Apply<'_> {
             SyncState::InSync => (true, None, None),
             SyncState::Stale { since, reason } => (false, since, Some(reason.to_string())),
         };
-        self.run(
-            UPDATE_REPLICA,
-            (
-                in_sync,
-                member.joined,
-                since,
-                reason,
-                member.pending_removal,
-                member.milestone.0,
-                volume,
-                replica,
-            ),
-        )
-        .await
+        let values = (
+            in_sync,
+            member.joined,
+            since,
+            reason,
+            member.pending_removal,
+            member.milestone.0,
+            volume,
+            replica,
+        );
+        self.run(UPDATE_REPLICA, values).await
     }
 
     pub(crate) async fn record_change_events(

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
+use crate::feature_version::{BACKUPS, FREEZE, SCHEDULE_CONTROLS, SCHEDULES, when};
+
 /// The settings of a schedule. They are stored as one JSON object, so a new setting needs no migration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoredScheduleSpec {
@@ -39,6 +41,14 @@ pub struct StoredScheduleSpec {
 }
 
 impl StoredScheduleSpec {
+    /// The feature version from which every controller knows these settings.
+    pub(crate) fn required_version(&self) -> u32 {
+        SCHEDULES
+            .max(when(self.remote.is_some(), BACKUPS))
+            .max(when(self.freeze, FREEZE))
+            .max(when(self.has_controls(), SCHEDULE_CONTROLS))
+    }
+
     /// Whether a setting needs [`crate::feature_version::SCHEDULE_CONTROLS`].
     pub(crate) fn has_controls(&self) -> bool {
         self.time_zone.is_some() || self.group || self.verify_every > 0 || self.full_every > 0 || self.paused

@@ -140,16 +140,13 @@ impl Apply<'_> {
         }
         // Past times of the new expression, and those of a pause, are neither due nor missed.
         let is_replanned = old.cron != spec.cron || old.time_zone != spec.time_zone || old.paused;
-        self.run(
-            CHANGE_SCHEDULE,
-            (
-                Json(spec),
-                self.index,
-                is_replanned.then_some(self.at),
-                schedule.id,
-            ),
-        )
-        .await?;
+        let values = (
+            Json(spec),
+            self.index,
+            is_replanned.then_some(self.at),
+            schedule.id,
+        );
+        self.run(CHANGE_SCHEDULE, values).await?;
         // The new rules may keep what the old ones let expire.
         if old.retention != spec.retention || old.time_zone != spec.time_zone {
             self.drop_queued_prunes(schedule.id, None).await?;

@@ -222,12 +222,8 @@ pub fn target_volumes<'a>(
             Target::Class(class) => (None, Some(class), None),
             Target::Selector(properties) => (None, None, Some(Json(properties))),
         };
-        query(
-            SCHEDULE_VOLUMES,
-            (after, class, selector, limit, volume, SCHEDULE_PROPERTY, schedule),
-        )
-        .values(conn)
-        .await
+        let values = (after, class, selector, limit, volume, SCHEDULE_PROPERTY, schedule);
+        query(SCHEDULE_VOLUMES, values).values(conn).await
     })
 }
 

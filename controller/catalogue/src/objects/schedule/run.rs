@@ -245,12 +245,9 @@ impl Apply<'_> {
             self.require_earlier_run_finished((volume.row.volume.0, &new.volume), schedule.id)
                 .await?;
         }
-        let (is_name_used, is_busy): (bool, bool) = query(
-            SCHEDULED_SNAPSHOT_CONFLICTS,
-            (volume.row.volume, &new.name, schedule.id),
-        )
-        .one(self.conn)
-        .await?;
+        let values = (volume.row.volume, &new.name, schedule.id);
+        let (is_name_used, is_busy): (bool, bool) =
+            query(SCHEDULED_SNAPSHOT_CONFLICTS, values).one(self.conn).await?;
         if is_name_used || is_busy {
             let state = if is_name_used {
                 format!(

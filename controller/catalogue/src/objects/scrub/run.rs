@@ -95,20 +95,17 @@ impl Apply<'_> {
             .map(|node| replica_on(volume, node))
             .transpose()?;
         let inherited = volume.scrub.as_ref().map_or(0, Scrub::mismatches).max(mismatches);
-        self.run(
-            BEGIN_SCRUB,
-            (
-                volume.row.volume,
-                args.scheduled,
-                args.repair,
-                prefer,
-                args.rate,
-                self.at,
-                (self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited),
-                accept,
-            ),
-        )
-        .await?;
+        let values = (
+            volume.row.volume,
+            args.scheduled,
+            args.repair,
+            prefer,
+            args.rate,
+            self.at,
+            (self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited),
+            accept,
+        );
+        self.run(BEGIN_SCRUB, values).await?;
         let cause = if args.scheduled { " as scheduled" } else { "" };
         let message = format!("A scrub of volume {} started{cause}.", volume.name);
         let object = volume.object();
@@ -203,20 +200,17 @@ impl Apply<'_> {
         let without_quorum = minority().count() as u64 - last_copy;
         let found = report.findings.len() as u64;
         let unreadable = report.findings.iter().filter(|one| one.mismatched.is_empty());
-        self.run(
-            SCRUB_REPORTED,
-            (
-                report.cursor,
-                found,
-                without_quorum,
-                report.repaired,
-                report.unrepaired,
-                unreadable.count() as u64,
-                last_copy,
-                volume.row.volume,
-            ),
-        )
-        .await?;
+        let values = (
+            report.cursor,
+            found,
+            without_quorum,
+            report.repaired,
+            report.unrepaired,
+            unreadable.count() as u64,
+            last_copy,
+            volume.row.volume,
+        );
+        self.run(SCRUB_REPORTED, values).await?;
         self.record_scrub_damage(volume, report).await?;
         let room = if self.feature_version >= VERDICTS {
             MAX_LISTED_FINDINGS.saturating_sub(scrub.found as usize)

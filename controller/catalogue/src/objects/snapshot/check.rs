@@ -75,11 +75,8 @@ impl Apply<'_> {
         rate: u64,
     ) -> ApplyResult<()> {
         if self.feature_version >= VERDICTS {
-            self.run(
-                BEGIN_SNAPSHOT_CHECK,
-                (self.index, rate, snapshot.volume, snapshot.id, replica),
-            )
-            .await?;
+            let values = (self.index, rate, snapshot.volume, snapshot.id, replica);
+            self.run(BEGIN_SNAPSHOT_CHECK, values).await?;
         }
         Ok(())
     }

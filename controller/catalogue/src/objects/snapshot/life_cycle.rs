@@ -9,7 +9,7 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, SnapshotFailReason};
 use uuid::Uuid;
 
-use super::{NewSnapshot, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
+use super::{CreateSnapshots, NewSnapshot, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::statements;
 use crate::feature_version::FREEZE;
@@ -38,6 +38,14 @@ statements! {
 }
 
 impl Apply<'_> {
+    pub(crate) async fn request_snapshots(&mut self, args: &CreateSnapshots) -> ApplyResult {
+        if args.freeze {
+            self.create_frozen_snapshots(args.group, &args.snapshots).await
+        } else {
+            self.create_snapshots(args.group, &args.snapshots).await
+        }
+    }
+
     pub(crate) async fn create_snapshots(&mut self, group: Uuid, requested: &[NewSnapshot]) -> ApplyResult {
         let mut volumes = Vec::new();
         let mut existing = 0;
@@ -103,22 +111,19 @@ impl Apply<'_> {
                 self.begin_removal(&old).await?;
             }
         }
-        self.run(
-            INSERT_SNAPSHOT,
-            (
-                new.id,
-                volume.row.volume,
-                &volume.name,
-                &new.name,
-                volume.row.size,
-                group,
-                self.index,
-                self.at,
-                self.index,
-                &volume.spec.tenant,
-            ),
-        )
-        .await?;
+        let values = (
+            new.id,
+            volume.row.volume,
+            &volume.name,
+            &new.name,
+            volume.row.size,
+            group,
+            self.index,
+            self.at,
+            self.index,
+            &volume.spec.tenant,
+        );
+        self.run(INSERT_SNAPSHOT, values).await?;
         for (replica, location) in &volume.locations {
             if location.phase == ReplicaPhase::Ready {
                 self.insert_snapshot_replica(new.id, volume, *replica).await?;

@@ -74,11 +74,8 @@ impl Apply<'_> {
         else {
             return Ok(());
         };
-        self.run(
-            INSERT_SNAPSHOT_REPLICA,
-            (id, replica, &member.node, &location.pool),
-        )
-        .await?;
+        let values = (id, replica, &member.node, &location.pool);
+        self.run(INSERT_SNAPSHOT_REPLICA, values).await?;
         self.touch(&member.node).await
     }
 

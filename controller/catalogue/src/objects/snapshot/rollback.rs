@@ -277,19 +277,16 @@ impl Apply<'_> {
         {
             self.run(DELETE_TOMBSTONE, (id, tombstone.replica)).await?;
             // The in-sync state is a placeholder here. It is stored with the row below.
-            self.run(
-                INSERT_ADOPTED_REPLICA,
-                (
-                    id,
-                    tombstone.replica,
-                    &tombstone.node,
-                    &tombstone.pool,
-                    true,
-                    None::<ConfigSeq>,
-                    None::<&str>,
-                ),
-            )
-            .await?;
+            let values = (
+                id,
+                tombstone.replica,
+                &tombstone.node,
+                &tombstone.pool,
+                true,
+                None::<ConfigSeq>,
+                None::<&str>,
+            );
+            self.run(INSERT_ADOPTED_REPLICA, values).await?;
             self.touch(&tombstone.node).await?;
         }
         for (new, old) in &previous.replaces {

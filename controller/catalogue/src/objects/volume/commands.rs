@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use stor_api::objects::Limits;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, View, VolumeId};
 
+use crate::feature_version::{CHECKSUMS, VOLUME_FORMATS, when};
+
 /// The I/O rate limits that an engine enforces on a volume's clients. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RateLimits {
@@ -104,6 +106,11 @@ pub struct VolumeFormat {
 }
 
 impl VolumeFormat {
+    /// The feature version from which every controller knows these settings.
+    pub(crate) fn required_version(&self) -> u32 {
+        when(!self.is_default(), VOLUME_FORMATS)
+    }
+
     /// Whether every release supports the format.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -159,6 +166,15 @@ pub struct NewVolume {
     /// Whether it has checksums. One that is restored from a snapshot gets the setting of its source instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub checksums: bool,
+}
+
+impl NewVolume {
+    /// The feature version from which every controller knows these settings.
+    pub(crate) fn required_version(&self) -> u32 {
+        self.format
+            .required_version()
+            .max(when(self.checksums, CHECKSUMS))
+    }
 }
 
 /// The location chosen for one replica, with the assumptions on which the choice is based.

@@ -23,7 +23,7 @@ statements! {
 impl Apply<'_> {
     pub(crate) async fn create_volume(&mut self, new: &NewVolume) -> ApplyResult {
         let object = Object::new(Kind::Volume, &new.name);
-        self.require_format_support(&new.format, &object)?;
+        self.require_feature_version(new.format.required_version(), &object)?;
         if let Some(volume) = volume::volume_named(self.conn, &new.name).await? {
             self.reject_foreign_volume(&volume)?;
             if volume.phase == VolumePhase::Deleting {
@@ -75,11 +75,8 @@ impl Apply<'_> {
             self.store_checksums(new.id, Some(ChecksumPhase::On)).await?;
         }
         for (replica, placement) in (0_u32..).zip(&new.placements) {
-            self.run(
-                INSERT_REPLICA,
-                (new.id, replica, &placement.node, &placement.pool),
-            )
-            .await?;
+            let values = (new.id, replica, &placement.node, &placement.pool);
+            self.run(INSERT_REPLICA, values).await?;
             self.touch(&placement.node).await?;
         }
         let nodes: Vec<&str> = new.placements.iter().map(|p| p.node.as_str()).collect();
@@ -95,23 +92,20 @@ impl Apply<'_> {
     pub(crate) async fn insert_volume(&mut self, new: &NewVolume, unformatted: bool) -> ApplyResult<()> {
         self.drop_foreign_annotation(&new.name, new.spec.tenant.as_deref())
             .await?;
-        self.run(
-            INSERT_VOLUME,
-            (
-                new.id,
-                &new.name,
-                new.spec.size,
-                new.lineage,
-                new.min_in_sync,
-                &new.spec.class,
-                Json(&new.spec),
-                self.at,
-                self.index,
-                &new.spec.tenant,
-                unformatted,
-            ),
-        )
-        .await
+        let values = (
+            new.id,
+            &new.name,
+            new.spec.size,
+            new.lineage,
+            new.min_in_sync,
+            &new.spec.class,
+            Json(&new.spec),
+            self.at,
+            self.index,
+            &new.spec.tenant,
+            unformatted,
+        );
+        self.run(INSERT_VOLUME, values).await
     }
 
     pub(crate) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {

@@ -8,7 +8,7 @@
 use stor_replication::ids::Milestone;
 use stor_replication::volume_row::{Change, decide};
 
-use super::{DELETION_DEFERRED, ForcedDelete, Intent, Volume, VolumePhase};
+use super::{DELETION_DEFERRED, DeleteVolume, ForcedDelete, Intent, Volume, VolumePhase};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::statements;
 use crate::feature_version::DATA_GUARDS;
@@ -25,7 +25,14 @@ statements! {
 }
 
 impl Apply<'_> {
-    pub(crate) async fn force_delete_volume(
+    pub(crate) async fn request_deletion(&mut self, args: &DeleteVolume) -> ApplyResult {
+        match &args.force {
+            None => self.delete_volume(&args.name, args.expect, args.absent).await,
+            Some(force) => self.force_delete_volume(&args.name, args.expect, force).await,
+        }
+    }
+
+    async fn force_delete_volume(
         &mut self,
         name: &str,
         expect: Option<u64>,
@@ -93,18 +100,11 @@ impl Apply<'_> {
             self.store_row(&volume, row).await?;
         }
         self.set_phase(volume.row.volume, VolumePhase::Deleting).await?;
-        self.run(
-            UPDATE_REPLICA_PHASES,
-            (ReplicaPhase::Deleting.word(), volume.row.volume),
-        )
-        .await?;
+        let values = (ReplicaPhase::Deleting.word(), volume.row.volume);
+        self.run(UPDATE_REPLICA_PHASES, values).await?;
         self.touch_replica_nodes(&volume).await?;
-        self.info(
-            "volume-deleting",
-            &object,
-            &format!("Volume {name} is being deleted."),
-        )
-        .await?;
+        let message = format!("Volume {name} is being deleted.");
+        self.info("volume-deleting", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 

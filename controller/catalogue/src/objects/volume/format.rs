@@ -13,12 +13,7 @@ statements! {
 }
 
 impl Apply<'_> {
-    /// Rejects a format that an older controller would ignore.
-    pub(crate) fn require_format_support(&self, format: &VolumeFormat, object: &Object) -> ApplyResult<()> {
-        self.require_feature_version(if format.is_default() { 0 } else { VOLUME_FORMATS }, object)
-    }
-
-    /// Like [`Self::require_format_support`], for the sector size of a class.
+    /// Rejects a class's sector size that an older controller would ignore.
     pub(crate) fn require_sector_size_support(&self, size: Option<u32>, object: &Object) -> ApplyResult<()> {
         self.require_feature_version(size.map_or(0, |_| VOLUME_FORMATS), object)
     }

@@ -162,11 +162,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.run(
-            SET_LIMITS,
-            (limits.requests, limits.bytes, self.index, volume.row.volume),
-        )
-        .await?;
+        let values = (limits.requests, limits.bytes, self.index, volume.row.volume);
+        self.run(SET_LIMITS, values).await?;
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
         }
