@@ -38,7 +38,7 @@ impl Context {
         }
         let mut failures = Vec::new();
         for target in targets {
-            failures.extend(each.out.ignore_missing(command(&each, target).await).err());
+            failures.extend(each.out.conclude(command(&each, target).await).err());
         }
         if is_document {
             let results = each.out.take_captured();

@@ -6,9 +6,11 @@ use stor_api::problem::Problem;
 
 use crate::duration::seconds;
 
-/// The non-zero exit statuses. Their values are a stable interface.
+/// The exit statuses. Their values are a stable interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
+    /// A dry run has printed its plan. This ends the command, and is no failure.
+    Planned = 0,
     Failed = 1,
     Usage = 2,
     NotFound = 3,

@@ -11,6 +11,7 @@ use clap::FromArgMatches as _;
 mod args;
 mod batch;
 mod ceiling;
+mod change;
 mod commands;
 mod connection;
 mod context;
@@ -79,7 +80,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Join(args) => return Box::pin(setup::join(&global, out, &args)).await,
         Noun::Login(args) => return commands::login::login(&global, &out, args).await,
         Noun::Logout => return commands::login::logout(&global, &out).await,
-        Noun::Context { verb } => return out.ignore_missing(commands::login::run(&global, &out, verb)),
+        Noun::Context { verb } => return out.conclude(commands::login::run(&global, &out, verb)),
         Noun::SupportBundle(args) => {
             return Box::pin(commands::support_bundle::run(&global, &out, args)).await;
         }
@@ -105,7 +106,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         failure
     })?;
     let Some(matches) = invocation.watched else {
-        return context.out.ignore_missing(run_on_cluster(&context, noun).await);
+        return context.out.conclude(run_on_cluster(&context, noun).await);
     };
     watch::run(&context, async |context| {
         let noun =

@@ -3,7 +3,7 @@
 mod set;
 
 use clap::Subcommand;
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::name::TransportKind;
 use stor_api::objects::{
     Checksums, ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS,
@@ -15,8 +15,8 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
+use crate::output::Done;
 use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, confirm};
 use crate::parse;
 
 /// Subcommands of `storctl class`.
@@ -122,10 +122,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             spec.checksums = checksums;
             spec.locality = locality;
             (spec.silence_timeout_ms, spec.request_timeout_ms) = (silence_timeout, request_timeout);
-            if context.dry_run {
-                return context.out.plan(&context.client.plan_class(&spec).await?);
-            }
-            let class = context.client.create_class_with(&spec).await?;
+            let class = context.send(calls::create_class(&spec)).await?;
             context.out.created(existing, &class, |class| {
                 format!("class {} created\n", class.spec.name)
             })
@@ -148,16 +145,14 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::DeleteClass { name }).await? {
-        return Ok(());
-    }
-    if !context.yes {
+    let request = context.prepare(calls::delete_class(name)).await?;
+    if context.asks() {
         let volumes = context.client.class(name).await?.volumes;
         let question =
             format!("Class {name} will be deleted. Its {volumes} volumes will keep their placement.");
-        confirm(&question, &format!("storctl class delete {name}"))?;
+        context.confirm(&question, &format!("storctl class delete {name}"))?;
     }
-    context.client.delete_class(name).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("class", name, "deleted"),
         &format!("class {name} deleted"),

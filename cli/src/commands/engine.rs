@@ -1,6 +1,7 @@
 //! The `storctl engine` commands.
 
 use clap::{Args, Subcommand};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::{Engine, EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec};
 use stor_input::duration;
@@ -97,15 +98,10 @@ async fn upgrade(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     let mut spec = EngineUpgradeSpec::default();
     (spec.volumes, spec.node) = (args.scope.volumes, args.scope.node);
     (spec.canaries, spec.soak_seconds, spec.batch) = (args.canary, args.soak, args.batch);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_engine_upgrade(&spec).await?);
-    }
     let rollout = follow(
         context,
         "engine upgrade",
-        context.client.upgrade_engines(&spec).await?,
+        context.send(calls::upgrade_engines(&spec)).await?,
     )
     .await?;
     if !rollout.reason.is_empty() {
@@ -122,15 +118,10 @@ async fn upgrade(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
 async fn roll_back(context: &Context, scope: Scope) -> Result<(), Failure> {
     let mut spec = EngineRollbackSpec::default();
     (spec.volumes, spec.node) = (scope.volumes, scope.node);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_engine_rollback(&spec).await?);
-    }
     let rollout = follow(
         context,
         "engine rollback",
-        context.client.roll_back_engines(&spec).await?,
+        context.send(calls::roll_back_engines(&spec)).await?,
     )
     .await?;
     if rollout.failed_count > 0 {

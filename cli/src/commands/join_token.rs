@@ -1,7 +1,7 @@
 //! Join tokens for nodes and controllers. A token is printed once, when it is created, and is never passed as
 //! a command-line argument.
 
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 
 use crate::context::Context;
@@ -10,10 +10,7 @@ use crate::error::Failure;
 /// Implements `storctl node token NAME` and `storctl controller token NAME`.
 pub(crate) async fn create(context: &Context, role: MemberRole, name: String) -> Result<(), Failure> {
     let spec = JoinTokenSpec { role, name };
-    if context.handle_dry_run(&Wish::CreateJoinToken(&spec)).await? {
-        return Ok(());
-    }
-    let token = context.client.create_join_token(&spec).await?;
+    let token = context.send(calls::create_join_token(&spec)).await?;
     context.out.object(&token, |token| format!("{}\n", token.token))?;
     context.out.remark(&usage_hint(&token));
     Ok(())

@@ -175,9 +175,7 @@ pub(crate) async fn console_link(context: &Context) -> Result<(), Failure> {
         )
         .help("run `storctl token create NAME --role admin`, and paste the token at https://HOST:3370/ui"));
     }
-    if context.dry_run {
-        return context.out.step("create a login link".to_owned());
-    }
+    context.preview_steps(vec!["create a login link".to_owned()])?;
     let url = context.client.console_link().await?;
     context
         .out

@@ -1,7 +1,7 @@
 //! `storctl rebalance`: moves replicas to balance pool usage.
 
 use clap::Args;
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::maintenance::{Rebalance, RebalanceSpec};
 
 use crate::context::Context;
@@ -26,12 +26,9 @@ pub(crate) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Fa
     let spec = RebalanceSpec {
         max_moves: args.max_moves,
     };
-    let request = Wish::Rebalance(&spec);
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    context.out.announce(&context.client.plan(&request).await?);
-    let mut state = context.client.start_rebalance(&spec).await?;
+    let request = context.prepare(calls::start_rebalance(&spec)).await?;
+    context.out.announce(&request.plan().await?);
+    let mut state = request.send().await?;
     if state.running && !context.no_wait {
         state = wait::until(context, "rebalance", || async {
             let state = context.client.rebalance().await?;
@@ -61,10 +58,7 @@ pub(crate) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Fa
 }
 
 async fn cancel(context: &Context) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::CancelRebalance).await? {
-        return Ok(());
-    }
-    let state = context.client.cancel_rebalance().await?;
+    let state = context.send(calls::cancel_rebalance()).await?;
     context.out.object(&state, |state| {
         format!(
             "no rebalance is running; replicas still moving: {}\n",

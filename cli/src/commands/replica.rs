@@ -2,14 +2,14 @@
 
 use clap::{Args, Subcommand};
 use stor_api::calls;
-use stor_api::client::{Client, Filter, Wish};
+use stor_api::client::{Client, Filter};
 use stor_api::objects::{Replica, ReplicaSpec, ReplicaState, Volume};
 
 use crate::commands::completion;
-use crate::commands::volume::{replica_table, volume_and_replicas};
+use crate::commands::volume::replica_table;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{Done, confirm};
+use crate::output::Done;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -130,11 +130,7 @@ pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Fail
 }
 
 async fn resync(context: &Context, name: &str) -> Result<(), Failure> {
-    let call = calls::resync_now(name);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let plan = context.client.send(call).await?;
+    let plan = context.send(calls::resync_now(name)).await?;
     let (result, text) = if plan.steps.is_empty() {
         (
             "unchanged",
@@ -184,10 +180,7 @@ async fn find(client: &Client, name: &str, selector: &ReplicaSelector) -> Result
 }
 
 async fn create_replica(context: &Context, volume: &str, spec: &ReplicaSpec) -> Result<(), Failure> {
-    let request = Wish::CreateReplica { volume, spec };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
+    let request = context.prepare(calls::create_replica(volume, spec)).await?;
     let before: Vec<u32> = context
         .client
         .volume(volume)
@@ -196,7 +189,7 @@ async fn create_replica(context: &Context, volume: &str, spec: &ReplicaSpec) -> 
         .iter()
         .map(|replica| replica.id)
         .collect();
-    let response = context.client.create_replica(volume, spec).await?;
+    let response = request.send().await?;
     let new = response
         .replicas
         .iter()
@@ -262,26 +255,21 @@ async fn remove(
     force: bool,
 ) -> Result<(), Failure> {
     let old = find(&context.client, name, selector).await?;
-    let request = Wish::DeleteReplica {
-        volume: name,
-        replica: old.id,
-        force,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    if !context.yes {
+    let request = context
+        .prepare(calls::delete_replica(name, old.id, force))
+        .await?;
+    if context.asks() {
         let question = format!(
             "The replica of volume {name} on {} will be removed and its data deleted.",
             old.node
         );
         let force = if force { " --force" } else { "" };
-        confirm(
+        context.confirm(
             &question,
             &format!("storctl replica remove {name} --id {}{force}", old.id),
         )?;
     }
-    context.client.delete_replica(name, old.id, force).await?;
+    request.send().await?;
     let volume = if context.no_wait {
         context.client.volume(name).await?
     } else {

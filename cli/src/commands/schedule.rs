@@ -4,6 +4,7 @@ mod run;
 mod set;
 
 use clap::{ArgGroup, Args, Subcommand};
+use stor_api::calls;
 use stor_api::objects::{Schedule, ScheduleSpec, ScheduleState};
 
 use crate::commands::completion;
@@ -12,7 +13,7 @@ use crate::duration::short_time;
 use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
-use crate::output::{Done, confirm, width};
+use crate::output::{Done, width};
 use crate::parse;
 
 /// Subcommands of `storctl schedule`.
@@ -157,10 +158,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         .check_lookup(&format!("schedule {}", spec.name), lookup, |one| {
             Some(&one.created)
         })?;
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_schedule(&spec).await?);
-    }
-    let schedule = context.client.create_schedule(&spec).await?;
+    let schedule = context.send(calls::create_schedule(&spec)).await?;
     context.out.created(existing, &schedule, |schedule| {
         format!(
             "schedule {} created; next run at {}\n",
@@ -179,12 +177,8 @@ fn remark_if_empty(context: &Context, schedule: &Schedule) {
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_schedule_deletion(name).await?);
-    }
-    if !context.yes {
+    let request = context.prepare(calls::delete_schedule(name)).await?;
+    if context.asks() {
         let schedule = context.client.schedule(name).await?;
         let snapshots = schedule.snapshots;
         let backups = if schedule.remote.is_some() {
@@ -195,9 +189,9 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         let question = format!(
             "Schedule {name} will be deleted. Its {snapshots} snapshots{backups} will be kept and no longer pruned."
         );
-        confirm(&question, &format!("storctl schedule delete {name}"))?;
+        context.confirm(&question, &format!("storctl schedule delete {name}"))?;
     }
-    context.client.delete_schedule(name).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("schedule", name, "deleted"),
         &format!("schedule {name} deleted"),

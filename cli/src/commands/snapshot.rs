@@ -1,7 +1,7 @@
 //! The `storctl snapshot` commands.
 
 use clap::Subcommand;
-use stor_api::client::{Error, Filter, Wish};
+use stor_api::client::{Error, Filter};
 use stor_api::name::{self, Kind};
 use stor_api::objects::{
     Pool, Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec,
@@ -9,14 +9,13 @@ use stor_api::objects::{
 };
 use stor_api::{calls, size};
 
-use crate::commands::completion;
-use crate::commands::volume;
+use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{IfExists, found, timestamp_name};
 use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, confirm, width};
+use crate::output::{Done, width};
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -168,15 +167,17 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
         volume: name.volume.clone(),
         name: name.name.clone(),
     });
-    let call = calls::request_snapshots(&SnapshotsRequest::new(specs.collect(), freeze));
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
+    let request = context
+        .prepare(calls::request_snapshots(&SnapshotsRequest::new(
+            specs.collect(),
+            freeze,
+        )))
+        .await?;
     let volumes: Vec<&str> = names.iter().map(|name| name.volume.as_str()).collect();
     if existing.is_empty() {
         warn_of_copying(context, &volumes).await?;
     }
-    let page = context.client.send(call).await?;
+    let page = request.send().await?;
     if context.no_wait {
         return context.out.created(existing, &page, |page| {
             let line = |snapshot: &SnapshotDetails| {
@@ -313,20 +314,16 @@ pub(crate) async fn wait_until_deleted(context: &Context, name: &Name) -> Result
 }
 
 async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
-    let request = Wish::DeleteSnapshot {
-        volume: &name.volume,
-        name: &name.name,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
+    let request = context
+        .prepare(calls::delete_snapshot(&name.volume, &name.name))
+        .await?;
     let title = name.to_string();
-    if !context.yes {
+    if context.asks() {
         context.client.snapshot(&name.volume, &name.name).await?;
         let question = format!("Snapshot {title} will be deleted. Volumes created from it are not affected.");
-        confirm(&question, &format!("storctl snapshot delete {title}"))?;
+        context.confirm(&question, &format!("storctl snapshot delete {title}"))?;
     }
-    context.client.delete_snapshot(&name.volume, &name.name).await?;
+    request.send().await?;
     let (result, text) = if context.no_wait {
         ("deleting", format!("snapshot {title} is being deleted"))
     } else {
@@ -337,24 +334,20 @@ async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
 }
 
 async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let request = Wish::RollBack {
-        volume: &name.volume,
-        name: &name.name,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    if !context.yes {
+    let request = context
+        .prepare(calls::roll_back(&name.volume, &name.name))
+        .await?;
+    if context.asks() {
         let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
         let question = format!(
             "Volume {} will be rolled back to its state at {}. All data written since then will be lost.",
             name.volume,
             short_time(&snapshot.created)
         );
-        confirm(&question, &format!("storctl snapshot rollback {name}"))?;
+        context.confirm(&question, &format!("storctl snapshot rollback {name}"))?;
     }
     warn_of_copying(context, &[name.volume.as_str()]).await?;
-    let volume = context.client.roll_back(&name.volume, &name.name).await?;
+    let volume = request.send().await?;
     let volume = if context.no_wait {
         volume
     } else {
@@ -496,14 +489,9 @@ fn describe(snapshot: &SnapshotDetails) -> String {
 }
 
 async fn undo_roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let request = Wish::UndoRollBack {
-        volume: &name.volume,
-        name: &name.name,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    let volume = context.client.undo_roll_back(&name.volume, &name.name).await?;
+    let volume = context
+        .send(calls::undo_roll_back(&name.volume, &name.name))
+        .await?;
     context.out.object(&volume, |volume: &Volume| {
         format!(
             "rollback cancelled; volume {} has its previous data again\n",

@@ -3,19 +3,17 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use stor_api::calls;
-use stor_api::client::{Filter, Wish};
+use stor_api::client::Filter;
 use stor_api::objects::{Tenant, TenantChange, TenantDetails, TenantSpec, TokenRole, TokenSpec};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::ceiling::{CeilingArgs, limits};
-use crate::commands::completion;
-use crate::commands::token;
+use crate::commands::{completion, token};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::{Existing, IfExists};
 use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, Format, confirm};
+use crate::output::{Done, Format};
 use crate::parse;
 
 mod kubernetes;
@@ -212,10 +210,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
 }
 
 async fn create(context: &Context, spec: &TenantSpec, existing: Option<Existing>) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::CreateTenant(spec)).await? {
-        return Ok(());
-    }
-    let tenant = context.client.create_tenant(spec).await?;
+    let tenant = context.send(calls::create_tenant(spec)).await?;
     context.out.created(existing, &tenant, |tenant| {
         let name = &tenant.name;
         format!(
@@ -264,16 +259,12 @@ async fn note_missing_pools(context: &Context, names: &[String]) {
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
     let client = &context.client;
-    if context.handle_dry_run(&Wish::DeleteTenant { name }).await? {
-        return Ok(());
-    }
-    if !context.yes {
-        confirm(
-            &format!("Tenant {name} will be deleted and its tokens revoked."),
-            &format!("storctl tenant delete {name}"),
-        )?;
-    }
-    client.delete_tenant(name).await?;
+    let request = context.prepare(calls::delete_tenant(name)).await?;
+    context.confirm(
+        &format!("Tenant {name} will be deleted and its tokens revoked."),
+        &format!("storctl tenant delete {name}"),
+    )?;
+    request.send().await?;
     context.out.done(
         &Done::new("tenant", name, "deleted"),
         &format!("tenant {name} deleted"),
@@ -281,10 +272,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::TenantJoinToken { name }).await? {
-        return Ok(());
-    }
-    let token = context.client.tenant_join_token(name).await?;
+    let token = context.send(calls::tenant_join_token(name)).await?;
     context.out.object(&token, |token| format!("{}\n", token.token))?;
     context.out.remark(
         "all diskless nodes of the tenant can join with this token; pass it to `stor-satellite run` in \

@@ -10,7 +10,7 @@ use stor_api::objects::{Secret, Webhook, WebhookSpec};
 use stor_input::text::{self, printable};
 use uuid::Uuid;
 
-use crate::commands::remote::access::{read_certificates, unreadable};
+use crate::commands::remote::access::unreadable;
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
@@ -110,9 +110,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         .as_deref()
         .map(read_certificates)
         .transpose()?;
-    let Some(webhook) = context.send_all(vec![calls::create_webhook(&spec)]).await? else {
-        return Ok(());
-    };
+    let webhook = context.send(calls::create_webhook(&spec)).await?;
     let (name, secret) = (spec.name, args.secret_file.is_none().then_some(spec.secret.0));
     context
         .out
@@ -128,10 +126,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn test(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.dry_run {
-        return context.out.step(format!("send a test message to webhook {name}"));
-    }
-    let delivery = context.client.send(calls::test_webhook(name)).await?;
+    context.preview_steps(vec![format!("send a test message to webhook {name}")])?;
+    let delivery = context.send(calls::test_webhook(name)).await?;
     if !delivery.delivered {
         return Err(Failure::failed(format!("the test message of webhook {name} was not delivered"))
             .detail(delivery.result)
@@ -143,15 +139,12 @@ async fn test(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    let plan = calls::delete_webhook(name).dry_run();
-    if context.dry_run {
-        return context.out.plan(&context.client.send(plan).await?);
-    }
+    let request = context.prepare(calls::delete_webhook(name)).await?;
     let command = format!("storctl webhook delete {name}");
-    context
-        .confirm_plan(plan, "Its receiver will get no more messages.", &command)
+    request
+        .confirm_plan("Its receiver will get no more messages.", &command)
         .await?;
-    context.client.send(calls::delete_webhook(name)).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("webhook", name, "deleted"),
         &format!("webhook {name} deleted"),

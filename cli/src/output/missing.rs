@@ -40,9 +40,12 @@ impl Output {
         }
     }
 
-    /// Turns a failure that the flag covers into a result.
-    pub(crate) fn ignore_missing(&self, result: Result<(), Failure>) -> Result<(), Failure> {
-        let Err(failure) = result else { return Ok(()) };
+    /// Turns the end of a dry run, and a failure that the flag covers, into a result.
+    pub(crate) fn conclude(&self, result: Result<(), Failure>) -> Result<(), Failure> {
+        let failure = match result {
+            Err(failure) if failure.exit != Exit::Planned => failure,
+            _ => return Ok(()),
+        };
         match self.ignored(&failure) {
             Some(_) if self.format == Format::Name => Ok(()),
             Some(done) => self.done(

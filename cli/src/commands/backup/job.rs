@@ -4,13 +4,14 @@
 
 use std::cell::Cell;
 
+use stor_api::calls;
 use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState};
 
 use super::render;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;
-use crate::output::{self, confirm, note};
+use crate::output::{self, note};
 use crate::wait::{Backoff, through_outage};
 
 /// Waits for jobs, and knows which one an interruption leaves running.
@@ -97,23 +98,19 @@ fn status(job: &BackupJob) -> String {
 }
 
 pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_backup_job_cancellation(id).await?);
-    }
+    let request = context.prepare(calls::cancel_backup_job(id)).await?;
     let before = context.client.backup_job(id).await?;
     let was_finished = before.state.is_finished();
-    if !context.yes && !was_finished && before.kind == BackupJobKind::Restore {
+    if context.asks() && !was_finished && before.kind == BackupJobKind::Restore {
         let effect = if before.in_place {
             "A partly restored volume cannot be attached"
         } else {
             "The new volume will be deleted"
         };
         let question = format!("The {} will be cancelled. {effect}.", render::operation(&before));
-        confirm(&question, &format!("storctl backup cancel {id}"))?;
+        context.confirm(&question, &format!("storctl backup cancel {id}"))?;
     }
-    let job = context.client.cancel_backup_job(id).await?;
+    let job = request.send().await?;
     context.out.object(&job, |job| {
         if was_finished || job.state == BackupJobState::Done {
             format!(

@@ -7,9 +7,10 @@ mod render;
 mod restore;
 
 use clap::{Args, Subcommand};
+use job::Follower;
 use stor_api::client::{BackupRef, Filter};
 use stor_api::objects::{BackupJob, BackupSpec};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::commands::remote::access::AccessArgs;
@@ -18,11 +19,11 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists, found};
-use crate::output::{Done, confirm};
+use crate::output::Done;
 use crate::wait::through_outage;
 use crate::{parse, watch};
+
 pub(crate) use direct::run as run_without_cluster;
-use job::Follower;
 pub(crate) use job::warn_of_unverified;
 
 /// Subcommands of `storctl backup`.
@@ -253,10 +254,7 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     }
     let mut spec = BackupSpec::new(&name.volume, &name.name);
     spec.full = args.full;
-    if context.dry_run {
-        return context.out.plan(&client.plan_backup(&remote, &spec).await?);
-    }
-    let job = client.create_backup(&remote, &spec).await?;
+    let job = context.send(calls::create_backup(&remote, &spec)).await?;
     if context.no_wait {
         return print_started(context, &job, existing);
     }
@@ -276,12 +274,7 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
 async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -> Result<(), Failure> {
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let reference = location.of(&remote, backup);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_backup_verification(reference).await?);
-    }
-    let job = context.client.verify_backup(reference).await?;
+    let job = context.send(calls::verify_backup(reference)).await?;
     if context.no_wait {
         return print_started(context, &job, None);
     }
@@ -294,7 +287,7 @@ async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -
 async fn delete(context: &Context, backups: &[Name], location: &Location) -> Result<(), Failure> {
     let remote = select_remote(context, location.remote.as_deref()).await?;
     // One question for all names: Ctrl-C no longer ends a prompt once `interruptible` has caught the signal.
-    if !context.yes && !context.dry_run {
+    if context.asks() {
         for backup in backups {
             let lookup = context.client.describe_backup(location.of(&remote, backup)).await;
             if let Err(failure) = lookup.map_err(Failure::from)
@@ -309,7 +302,7 @@ async fn delete(context: &Context, backups: &[Name], location: &Location) -> Res
             names.join(", ")
         );
         let (names, options) = (names.join(" "), location.options(&remote));
-        confirm(&question, &format!("storctl backup delete {names} {options}"))?;
+        context.confirm(&question, &format!("storctl backup delete {names} {options}"))?;
     }
     job::interruptible(async |follower| {
         let one = async |context: &Context, backup: &Name| {
@@ -321,12 +314,7 @@ async fn delete(context: &Context, backups: &[Name], location: &Location) -> Res
 }
 
 async fn delete_one(context: &Context, follower: &Follower, backup: BackupRef<'_>) -> Result<(), Failure> {
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_backup_deletion(backup).await?);
-    }
-    let job = context.client.delete_backup(backup).await?;
+    let job = context.send(calls::delete_backup(backup)).await?;
     if context.no_wait {
         return print_started(context, &job, None);
     }

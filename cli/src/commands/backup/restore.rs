@@ -71,12 +71,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
         min_in_sync: args.min_in_sync,
     };
     let reference = location.of(&remote, backup);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&client.plan_backup_restore(reference, &spec).await?);
-    }
-    let job = client.restore_backup(reference, &spec).await?;
+    let job = context.send(calls::restore_backup(reference, &spec)).await?;
     // A restore that is still running does copy the data.
     let existing = existing.filter(|_| job.state.is_finished());
     if context.no_wait {
@@ -98,18 +93,15 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
 async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result<(), Failure> {
     let (client, OneBackup { backup, location }) = (&context.client, source);
     let remote = select_remote(context, location.remote.as_deref()).await?;
-    let call = calls::restore_backup_into(location.of(&remote, backup), volume);
-    if context.dry_run {
-        return context.out.plan(&client.send(call.dry_run()).await?);
-    }
+    let request = context
+        .prepare(calls::restore_backup_into(location.of(&remote, backup), volume))
+        .await?;
     let warning = format!("The content of volume {volume} will be replaced with backup {backup}.");
     let options = location.options(&remote);
     let command = format!("storctl backup restore {backup} --into {volume} {options}");
-    context
-        .confirm_plan(call.clone().dry_run(), &warning, &command)
-        .await?;
+    request.confirm_plan(&warning, &command).await?;
     snapshot::warn_of_copying(context, &[volume]).await?;
-    let job = client.send(call).await?;
+    let job = request.send().await?;
     if context.no_wait {
         return print_started(context, &job, None);
     }

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole, Plan};
+use stor_api::calls;
+use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole};
 
 use super::subprocess::{self, LocalController};
 use crate::context::Context;
-use crate::duration;
 use crate::error::{Exit, Failure};
-use crate::parse;
 use crate::wait::{self, PollResult};
+use crate::{duration, parse};
 
 /// Arguments of `controller add`.
 #[derive(Debug, clap::Args)]
@@ -49,22 +49,17 @@ pub(super) async fn add(context: &Context, args: AddArgs) -> Result<(), Failure>
     }
     check_reachable(&local, &all)?;
     check_quorum(&name, &all)?;
-    if context.dry_run {
-        let names: Vec<&str> = all.iter().map(|controller| controller.name.as_str()).collect();
-        return context.out.plan(&Plan {
-            steps: vec![
-                format!(
-                    "create controller {name} on this machine, in {}",
-                    local.dir.display()
-                ),
-                format!(
-                    "add it to the cluster, which has the controllers {}",
-                    names.join(", ")
-                ),
-            ],
-            placement: Vec::new(),
-        });
-    }
+    let names: Vec<&str> = all.iter().map(|controller| controller.name.as_str()).collect();
+    context.preview_steps(vec![
+        format!(
+            "create controller {name} on this machine, in {}",
+            local.dir.display()
+        ),
+        format!(
+            "add it to the cluster, which has the controllers {}",
+            names.join(", ")
+        ),
+    ])?;
     let seeds = all.iter().filter(|controller| controller.online);
     let seeds = seeds.flat_map(|controller| ["--seed", &controller.peer_address]);
     let arguments: Vec<&OsStr> = ["join"].into_iter().chain(seeds).map(OsStr::new).collect();
@@ -72,7 +67,7 @@ pub(super) async fn add(context: &Context, args: AddArgs) -> Result<(), Failure>
         role: MemberRole::Controller,
         name: name.clone(),
     };
-    let token = context.client.create_join_token(&spec).await?;
+    let token = context.send(calls::create_join_token(&spec)).await?;
     let joining = subprocess::run(
         &local,
         &name,

@@ -27,12 +27,10 @@ struct BackupResult {
 
 pub(super) async fn backup(context: &Context, file: &Path, local: bool) -> Result<(), Failure> {
     let temporary = temporary_path(file)?;
-    if context.dry_run {
-        return context.out.plan(&stor_api::objects::Plan {
-            steps: vec![format!("write a backup of the catalogue to {}", file.display())],
-            placement: Vec::new(),
-        });
-    }
+    context.preview_steps(vec![format!(
+        "write a backup of the catalogue to {}",
+        file.display()
+    )])?;
     let result = write(context, file, &temporary, local).await;
     if result.is_err()
         && let Err(error) = std::fs::remove_file(&temporary)

@@ -1,15 +1,14 @@
 //! The `storctl controller` commands.
 
 use clap::Subcommand;
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::objects::{Controller, ControllerRole, MemberRole};
 
-use crate::commands::completion;
-use crate::commands::join_token;
+use crate::commands::{completion, join_token};
 use crate::context::Context;
 use crate::error::Failure;
+use crate::output::Done;
 use crate::output::table::{Cell, Column, Table, Tone};
-use crate::output::{Done, confirm};
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -77,19 +76,14 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
         ControllerVerb::RotateAuthority(args) => rotate_ca::rotate(context, &args).await,
         ControllerVerb::Token { name } => join_token::create(context, MemberRole::Controller, name).await,
         ControllerVerb::Remove { name } => {
-            if context
-                .handle_dry_run(&Wish::RemoveController { name: &name })
-                .await?
-            {
-                return Ok(());
-            }
-            if !context.yes {
-                confirm(
+            let request = context.prepare(calls::remove_controller(&name)).await?;
+            if context.asks() {
+                context.confirm(
                     &removal_prompt(&name, &client.controllers().await?),
                     &format!("storctl controller remove {name}"),
                 )?;
             }
-            client.remove_controller(&name).await?;
+            request.send().await?;
             context.out.done(
                 &Done::new("controller", &name, "removed"),
                 &format!(
@@ -100,13 +94,7 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
             )
         }
         ControllerVerb::TransferLeader { name } => {
-            if context
-                .handle_dry_run(&Wish::TransferLeader { name: &name })
-                .await?
-            {
-                return Ok(());
-            }
-            client.transfer_leader(&name).await?;
+            context.send(calls::transfer_leader(&name)).await?;
             if !context.no_wait {
                 wait::until(context, &format!("leadership transfer to {name}"), || async {
                     let all = client.controllers().await?;

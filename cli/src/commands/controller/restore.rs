@@ -10,12 +10,10 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use stor_api::backup::{self, Description};
 use stor_api::client::Error;
-use stor_api::objects::Plan;
 
 use super::subprocess::{self, LocalController};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::confirm;
 
 /// Arguments of `controller restore`.
 #[derive(Debug, clap::Args)]
@@ -49,18 +47,14 @@ struct Restored<'a> {
 pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let description = backup::check(&args.file)
         .map_err(|error| Failure::failed("cannot restore this backup").detail(error.to_string()))?;
-    if context.dry_run {
-        return context.out.plan(&plan(&args, &description));
-    }
+    context.preview_steps(steps(&args, &description))?;
     if !args.force {
         check_no_cluster_responds(context, &description).await?;
     }
-    if !context.yes {
-        confirm(
-            &confirmation_prompt(&args, &description),
-            "storctl controller restore FILE --name NAME",
-        )?;
-    }
+    context.confirm(
+        &confirmation_prompt(&args, &description),
+        "storctl controller restore FILE --name NAME",
+    )?;
     run(&args).await?;
     let restored = Restored {
         kind: "controller",
@@ -82,30 +76,27 @@ pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), 
     })
 }
 
-fn plan(args: &RestoreArgs, description: &Description) -> Plan {
+fn steps(args: &RestoreArgs, description: &Description) -> Vec<String> {
     let caveat = if description.complete {
         ""
     } else {
         "; it is the local copy of one controller and may lack the latest entries"
     };
-    Plan {
-        steps: vec![
-            format!(
-                "restore the catalogue of cluster {} as of {} (entry {}, controllers {}){caveat}",
-                description.cluster_id,
-                description.at,
-                description.applied,
-                description.controllers.join(", ")
-            ),
-            format!(
-                "create a cluster with the single controller {} in {}",
-                args.name,
-                args.local.dir.display()
-            ),
-            "lock all volumes until every storage node has reported".to_owned(),
-        ],
-        placement: Vec::new(),
-    }
+    vec![
+        format!(
+            "restore the catalogue of cluster {} as of {} (entry {}, controllers {}){caveat}",
+            description.cluster_id,
+            description.at,
+            description.applied,
+            description.controllers.join(", ")
+        ),
+        format!(
+            "create a cluster with the single controller {} in {}",
+            args.name,
+            args.local.dir.display()
+        ),
+        "lock all volumes until every storage node has reported".to_owned(),
+    ]
 }
 
 fn confirmation_prompt(args: &RestoreArgs, description: &Description) -> String {

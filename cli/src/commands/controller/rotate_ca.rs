@@ -2,12 +2,12 @@
 //! keeps running.
 
 use clap::Args;
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::objects::Authority;
 
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::{Done, confirm};
+use crate::output::Done;
 use crate::wait::{self, PollResult};
 
 /// Arguments of `controller rotate-authority`.
@@ -27,18 +27,14 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> Result<(), F
         return finish(context, args.force).await;
     }
     let client = &context.client;
-    if context.handle_dry_run(&Wish::SucceedAuthority).await? {
-        return Ok(());
-    }
+    let request = context.prepare(calls::succeed_authority()).await?;
     let before = client.authority().await?;
     if before.former.is_none() {
-        if !context.yes {
-            confirm(
-                "Every controller and node will get a new certificate. Attached volumes are not interrupted.",
-                "storctl controller rotate-authority",
-            )?;
-        }
-        client.succeed_authority().await?;
+        context.confirm(
+            "Every controller and node will get a new certificate. Attached volumes are not interrupted.",
+            "storctl controller rotate-authority",
+        )?;
+        request.send().await?;
     }
     if !context.no_wait {
         wait_for_certificates(context).await?;
@@ -74,18 +70,15 @@ fn pending_members(ca: &Authority) -> String {
 }
 
 async fn finish(context: &Context, force: bool) -> Result<(), Failure> {
-    let request = Wish::DropFormerAuthority { force };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    if force && !context.yes {
-        confirm(
+    let request = context.prepare(calls::drop_former_authority(force)).await?;
+    if force && context.asks() {
+        context.confirm(
             "Controllers and nodes without a new certificate will have to rejoin, and tokens that pin the \
              previous CA will stop working.",
             "storctl controller rotate-authority --finish --force",
         )?;
     }
-    context.client.drop_former_authority(force).await?;
+    request.send().await?;
     if !force && !context.no_wait {
         wait_for_certificates(context).await?;
     }

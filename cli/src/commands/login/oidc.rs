@@ -97,21 +97,14 @@ pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure
                 (args.groups_claim, args.name_claim, args.session_lifetime);
             (new.client_secret, new.ca_certificates) =
                 (read(args.client_secret_file)?, read(args.issuer_ca_file)?);
-            if context.dry_run {
-                return out.plan(&client.send(calls::set_oidc(&new).dry_run()).await?);
-            }
-            out.object(&client.send(calls::set_oidc(&new)).await?, describe)
+            out.object(&context.send(calls::set_oidc(&new)).await?, describe)
         }
-        OidcVerb::Delete if context.dry_run => out.plan(&client.send(calls::delete_oidc().dry_run()).await?),
         OidcVerb::Delete => {
-            context
-                .confirm_plan(
-                    calls::delete_oidc().dry_run(),
-                    "Only API tokens will work.",
-                    "storctl oidc delete",
-                )
+            let request = context.prepare(calls::delete_oidc()).await?;
+            request
+                .confirm_plan("Only API tokens will work.", "storctl oidc delete")
                 .await?;
-            client.send(calls::delete_oidc()).await?;
+            request.send().await?;
             out.done(
                 &Done::new("oidc", "provider", "deleted"),
                 "the OpenID provider was removed",

@@ -43,10 +43,7 @@ pub(crate) async fn run(context: &Context, verb: SessionVerb) -> Result<(), Fail
         ),
         (None, None) => return Err(Failure::new(Exit::Usage, "give a session ID or --user")),
     };
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    context.client.send(call).await?;
+    context.send(call).await?;
     context.out.done(
         &Done::new("session", &name, "deleted"),
         &format!("revoked {label}"),

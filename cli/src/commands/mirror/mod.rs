@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use stor_api::calls;
 use stor_api::objects::{MirrorSpec, MirrorState};
+use switch::Volumes;
 
 use crate::commands::backup::select_remote;
 use crate::commands::completion;
@@ -17,7 +18,6 @@ use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::output::Done;
 use crate::parse;
-use switch::Volumes;
 
 /// Subcommands of `storctl mirror`.
 #[derive(Debug, Subcommand)]
@@ -144,11 +144,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.class = args.class;
     spec.replicas = args.replicas;
     spec.max_age_seconds = args.max_age.map(|age| age.as_secs());
-    let call = calls::create_mirror(&spec);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let mut mirror = context.client.send(call).await?;
+    let mut mirror = context.send(calls::create_mirror(&spec)).await?;
     // A repeated command does change something if it has another limit, or finds the first copy unfinished.
     if existing
         .take_if(|_| mirror.max_age_seconds != previous_max_age)
@@ -167,16 +163,11 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    let call = calls::delete_mirror(name);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
+    let request = context.prepare(calls::delete_mirror(name)).await?;
     let warning = format!("Volume {name} will be kept, but no longer mirrored.");
     let command = format!("storctl mirror delete {name}");
-    context
-        .confirm_plan(call.clone().dry_run(), &warning, &command)
-        .await?;
-    context.client.send(call).await?;
+    request.confirm_plan(&warning, &command).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("mirror", name, "deleted"),
         &format!("mirror {name} deleted; its volume is kept"),

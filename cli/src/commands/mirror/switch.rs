@@ -1,12 +1,13 @@
 //! `storctl mirror demote`, `promote` and `rejoin`, which change the role of volumes.
 
 use clap::Args;
-use stor_api::calls::{self, Call};
+use stor_api::calls;
 use stor_api::kubernetes::CLAIM;
 use stor_api::objects::{Mirror, MirrorState, MirrorSwitch, MirrorsSwitched, Page};
 
 use super::render;
 use super::wait::{self, Transition};
+use crate::change::Change;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -72,21 +73,20 @@ pub(super) async fn demote(
 ) -> Result<(), Failure> {
     let mut request = volumes.request(remote)?;
     request.successor = successor;
-    send(context, calls::demote_mirrors(&request), &wait::DEMOTION).await
+    let change = context.prepare(calls::demote_mirrors(&request)).await?;
+    send(context, change, &wait::DEMOTION).await
 }
 
 pub(super) async fn promote(context: &Context, volumes: Volumes, force: bool) -> Result<(), Failure> {
     let request = volumes.request(None)?;
-    let call = calls::promote_mirrors(&request, force);
-    if force && !context.dry_run {
+    let change = context.prepare(calls::promote_mirrors(&request, force)).await?;
+    if force {
         let warning =
             "Newer writes will be missing. If the old primary is still in use, the two will diverge.";
         let command = command("promote --force", &request);
-        context
-            .confirm_plan(call.clone().dry_run(), warning, &command)
-            .await?;
+        change.confirm_plan(warning, &command).await?;
     }
-    send(context, call, &wait::PROMOTION).await
+    send(context, change, &wait::PROMOTION).await
 }
 
 pub(super) async fn rejoin(
@@ -95,26 +95,20 @@ pub(super) async fn rejoin(
     remote: Option<String>,
 ) -> Result<(), Failure> {
     let request = volumes.request(remote)?;
-    let call = calls::rejoin_mirrors(&request);
-    if !context.dry_run {
-        let warning = "The content of these volumes will be replaced with that of the other cluster.";
-        let command = command("rejoin", &request);
-        context
-            .confirm_plan(call.clone().dry_run(), warning, &command)
-            .await?;
-    }
-    send(context, call, &wait::REJOIN).await
+    let change = context.prepare(calls::rejoin_mirrors(&request)).await?;
+
+    let warning = "The content of these volumes will be replaced with that of the other cluster.";
+    let command = command("rejoin", &request);
+    change.confirm_plan(warning, &command).await?;
+    send(context, change, &wait::REJOIN).await
 }
 
 async fn send(
     context: &Context,
-    call: Call<MirrorsSwitched>,
+    change: Change<'_, MirrorsSwitched>,
     transition: &Transition,
 ) -> Result<(), Failure> {
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let mut items = context.client.send(call).await?.mirrors;
+    let mut items = change.send().await?.mirrors;
     if items.is_empty() {
         return Err(Failure::new(Exit::NotFound, "no volume matches").help("see `storctl mirror list`"));
     }

@@ -43,9 +43,7 @@ pub(super) async fn run(context: &Context, args: CheckArgs) -> Result<(), Failur
         return Err(Failure::failed("the cluster has no nodes to check")
             .help("to check this machine, run `storctl node check --local`"));
     }
-    if context.dry_run {
-        return context.out.step(format!("check {}", some_of(&names)));
-    }
+    context.preview_steps(vec![format!("check {}", some_of(&names))])?;
     let responses = stream::iter(&names).map(|name| context.client.check_node(name));
     let responses = responses.buffer_unordered(MAX_CONCURRENT_CHECKS);
     let mut responses =

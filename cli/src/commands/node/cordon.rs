@@ -1,6 +1,7 @@
 //! `storctl node cordon` and `storctl node uncordon`: stop and resume the placement of new replicas on nodes.
 
 use clap::Args;
+use stor_api::calls;
 use stor_api::objects::NodeDetails;
 
 use crate::commands::completion;
@@ -18,13 +19,9 @@ pub(crate) struct CordonArgs {
 
 pub(super) async fn set_cordoned(context: &Context, args: CordonArgs, cordoned: bool) -> Result<(), Failure> {
     let one = async |context: &Context, name: &String| {
-        let client = &context.client;
-        if context.dry_run {
-            return context.out.plan(&client.plan_cordoned(name, cordoned).await?);
-        }
         context
             .out
-            .object(&client.set_cordoned(name, cordoned).await?, result)
+            .object(&context.send(calls::set_cordoned(name, cordoned)).await?, result)
     };
     context.for_each(&args.names, one).await
 }

@@ -1,12 +1,13 @@
 //! `storctl node drain` and `storctl node lost`: evacuate a node and wait until it holds no replicas.
 
-use stor_api::client::{Filter, Wish};
+use stor_api::calls;
+use stor_api::client::Filter;
 use stor_api::objects::{PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopyState};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::found;
-use crate::output::{confirm, preview_steps};
+use crate::output::preview_steps;
 use crate::wait::{self, PollResult};
 
 /// The way a node is evacuated.
@@ -17,28 +18,23 @@ pub(super) enum Evacuation {
 }
 
 pub(super) async fn evacuate(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
-    let request = match mode {
-        Evacuation::Drain => Wish::DrainNode { name },
-        Evacuation::Lost => Wish::LoseNode { name },
+    let call = match mode {
+        Evacuation::Drain => calls::drain_node(name),
+        Evacuation::Lost => calls::lose_node(name),
     };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    let plan = context.client.plan(&request).await?;
-    if mode == Evacuation::Lost && !context.yes {
-        confirm(
+    let request = context.prepare(call).await?;
+    let plan = request.plan().await?;
+    if mode == Evacuation::Lost && context.asks() {
+        context.confirm(
             &confirmation_prompt(name, &plan.steps),
             &format!("storctl node lost {name}"),
         )?;
     } else {
         context.out.announce(&plan);
     }
-    let node = match mode {
-        Evacuation::Drain => context.client.drain_node(name).await?,
-        Evacuation::Lost => context.client.lose_node(name).await?,
-    };
+    let node = request.send().await?;
     if !context.no_wait {
-        wait_until_evacuated(context, name, &request).await?;
+        wait_until_evacuated(context, name, mode).await?;
     }
     let outcome = match (mode, context.no_wait) {
         (_, false) => "no longer holds any replicas",
@@ -64,7 +60,7 @@ fn confirmation_prompt(name: &str, steps: &[String]) -> String {
     format!("Node {name} will be declared lost.{steps}If the node reconnects, it deletes its old replicas.")
 }
 
-async fn wait_until_evacuated(context: &Context, name: &str, request: &Wish<'_>) -> Result<(), Failure> {
+async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
     let result = wait::until(context, &format!("evacuation of node {name}"), || async {
         let filter = Filter {
             node: Some(name.to_owned()),
@@ -85,9 +81,9 @@ async fn wait_until_evacuated(context: &Context, name: &str, request: &Wish<'_>)
         }
         // Snapshot replicas move after their volume replicas. They cannot be removed from a lost node, so do
         // not wait for them in that case.
-        let copies = match request {
-            Wish::LoseNode { .. } => Vec::new(),
-            _ => snapshots_to_wait_for(context, name, &filter).await?,
+        let copies = match mode {
+            Evacuation::Lost => Vec::new(),
+            Evacuation::Drain => snapshots_to_wait_for(context, name, &filter).await?,
         };
         if copies.is_empty() {
             return Ok(PollResult::Done(()));

@@ -6,16 +6,15 @@ mod drain;
 mod ok_to_stop;
 
 use clap::Subcommand;
-use stor_api::client::{Client, Filter, Wish};
+use stor_api::client::{Client, Filter};
 use stor_api::objects::{
     JoinTokenSpec, MemberRole, Node, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
 };
-use stor_api::satellite_command;
+use stor_api::{calls, satellite_command};
 use stor_input::address::{self, DATA_PORT};
 
-use crate::commands::completion;
-use crate::commands::join_token;
 use crate::commands::volume::{left_behind, tombstones};
+use crate::commands::{completion, join_token};
 use crate::context::Context;
 use crate::duration::ago;
 use crate::error::Failure;
@@ -194,10 +193,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
 
 async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
     let client = &context.client;
-    if context.handle_dry_run(&Wish::UndrainNode { name }).await? {
-        return Ok(());
-    }
-    client.undrain_node(name).await?;
+    context.send(calls::undrain_node(name)).await?;
     context
         .out
         .object(&client.node_with_details(name).await?, cordon::undrained)
@@ -205,10 +201,7 @@ async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
     let client = &context.client;
-    if context.handle_dry_run(&Wish::DeleteNode { name, force }).await? {
-        return Ok(());
-    }
-    client.delete_node(name, force).await?;
+    context.send(calls::delete_node(name, force)).await?;
     context.out.done(
         &Done::new("node", name, "deleted"),
         &format!("node {name} deleted"),
@@ -221,11 +214,7 @@ async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), F
             .out
             .remark("only the host is stored; the satellite's --data-listen sets the port");
     }
-    if context.dry_run {
-        let plan = context.client.plan_node_update(name, update).await?;
-        return context.out.plan(&plan);
-    }
-    let node = context.client.update_node(name, update).await?;
+    let node = context.send(calls::update_node(name, update)).await?;
     context
         .out
         .object(&node, |node| format!("node {} updated\n", node.name))?;
@@ -249,10 +238,7 @@ async fn create(context: &Context, spec: &NodeSpec, if_exists: IfExists) -> Resu
         Some(_) => "is already registered",
         None => "registered",
     };
-    if context.handle_dry_run(&Wish::CreateNode(spec)).await? {
-        return Ok(());
-    }
-    let node = context.client.create_node(spec).await?;
+    let node = context.send(calls::create_node(spec)).await?;
     // Create a join token only for table output. Scripts request one separately if they need it.
     let line = match context.out.format {
         Format::Table => {

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::client::{Filter, Wish};
+use stor_api::client::Filter;
 use stor_api::objects::{Orphan, OrphanRemoval};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::output::note;
 use crate::output::table::{Column, Table};
-use crate::output::{confirm, note};
 use crate::wait::{self, PollResult};
 
 /// Lists the orphans, or removes them if `remove` is set.
@@ -75,22 +75,18 @@ async fn remove_all(
     }
     let requests: Vec<_> = by_pool
         .iter()
-        .map(|((name, node), removal)| Wish::RemoveOrphans { name, node, removal })
+        .map(|((name, node), removal)| calls::remove_orphans(name, node, removal).dry_run())
         .collect();
-    if context.handle_dry_run_all(&requests).await? {
-        return Ok(());
-    }
-    if !context.yes {
-        let mut lines = vec![table(orphans).render(None)];
-        lines.extend_from_slice(adoptable);
-        let question = format!(
-            "{}\nAll data listed above will be permanently deleted.",
-            lines.join("\n")
-        );
-        confirm(&question, "storctl pool check --remove")?;
-    }
+    context.preview(requests).await?;
+    let mut lines = vec![table(orphans).render(None)];
+    lines.extend_from_slice(adoptable);
+    let question = format!(
+        "{}\nAll data listed above will be permanently deleted.",
+        lines.join("\n")
+    );
+    context.confirm(&question, "storctl pool check --remove")?;
     for ((pool, node), removal) in &by_pool {
-        context.client.remove_orphans(pool, node, removal).await?;
+        context.send(calls::remove_orphans(pool, node, removal)).await?;
     }
     if context.no_wait {
         note(&format!("orphans scheduled for removal: {}", orphans.len()));

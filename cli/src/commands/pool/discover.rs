@@ -1,8 +1,8 @@
 //! `storctl pool create --discover`: creates a pool for every mount point under a directory.
 
 use stor_api::client::Filter;
-use stor_api::name;
 use stor_api::objects::{Mount, Page, Pool, PoolSpec};
+use stor_api::{calls, name};
 
 use super::{create_and_wait, table};
 use crate::context::Context;
@@ -49,10 +49,11 @@ pub(super) async fn run(context: &Context, dir: &str, template: &PoolSpec) -> Re
             ));
         }
     }
-    let requests: Vec<_> = specs.iter().map(stor_api::client::Wish::CreatePool).collect();
-    if context.handle_dry_run_all(&requests).await? {
-        return Ok(());
-    }
+    let requests: Vec<_> = specs
+        .iter()
+        .map(|spec| calls::create_pool(spec).dry_run())
+        .collect();
+    context.preview(requests).await?;
     let mut created: Vec<Pool> = Vec::new();
     let mut failed: Vec<String> = Vec::new();
     for spec in &specs {

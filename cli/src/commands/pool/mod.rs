@@ -7,17 +7,15 @@ mod several_nodes;
 mod wipe;
 
 use clap::{Args, Subcommand};
-use stor_api::calls;
-use stor_api::client::{Error, Wish};
+use stor_api::client::Error;
 use stor_api::objects::{Pool, PoolChange, PoolDetails, PoolSpec, PoolState};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::context::Context;
-use crate::duration::rounded;
 use crate::error::{Exit, Failure};
+use crate::output::Done;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
-use crate::output::{Done, confirm};
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -214,11 +212,9 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
 }
 
 async fn create(context: &Context, spec: &PoolSpec) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::CreatePool(spec)).await? {
-        return Ok(());
-    }
+    context.preview(vec![calls::create_pool(spec).dry_run()]).await?;
     let mut spec = spec.clone();
-    if spec.wipe && !context.yes {
+    if spec.wipe && context.asks() {
         spec.shown = wipe::confirm_wipe(context, &spec, "create").await?;
         spec.wipe = !spec.shown.is_empty();
     }
@@ -245,7 +241,7 @@ async fn create_and_wait(context: &Context, spec: &PoolSpec) -> Result<Pool, Fai
         client.pool(&spec.name, &spec.node).await,
         Err(Error::NotFound { .. })
     );
-    let pool = client.create_pool(spec).await?;
+    let pool = context.send(calls::create_pool(spec)).await?;
     if context.no_wait {
         return Ok(pool);
     }
@@ -303,44 +299,29 @@ async fn set(context: &Context, name: &str, node: &str, change: &PoolChange) -> 
             Failure::new(Exit::Usage, "no change specified").help("use --tag, --no-tags or --overprovision")
         );
     }
-    if context
-        .handle_dry_run(&Wish::ChangePool { name, node, change })
-        .await?
-    {
-        return Ok(());
-    }
-    let pool = context.client.change_pool(name, node, change).await?;
+    let pool = context.send(calls::change_pool(name, node, change)).await?;
     context.out.object(&pool, |pool| {
         format!("pool {} on {} updated\n", pool.name, pool.node)
     })
 }
 
 async fn clear_errors(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
-    let call = calls::clear_pool_errors(name, node);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    context.out.object(&context.client.send(call).await?, |_| {
-        format!("checksum errors of pool {name} on {node} cleared\n")
-    })
+    context
+        .out
+        .object(&context.send(calls::clear_pool_errors(name, node)).await?, |_| {
+            format!("checksum errors of pool {name} on {node} cleared\n")
+        })
 }
 
 async fn delete(context: &Context, name: &str, node: &str, force: bool) -> Result<(), Failure> {
-    if context
-        .handle_dry_run(&Wish::DeletePool { name, node, force })
-        .await?
-    {
-        return Ok(());
-    }
-    if !context.yes {
-        let question = format!("Pool {name} will be deleted from node {node}.");
-        confirm(&question, &format!("storctl pool delete {name} --node {node}"))?;
-    }
+    let request = context.prepare(calls::delete_pool(name, node, force)).await?;
+    let question = format!("Pool {name} will be deleted from node {node}.");
+    context.confirm(&question, &format!("storctl pool delete {name} --node {node}"))?;
     let suffix = match context.client.pool(name, node).await {
         Ok(pool) if pool.kind == "file" => "; its directory was not removed",
         _ => "",
     };
-    context.client.delete_pool(name, node, force).await?;
+    request.send().await?;
     if !context.no_wait {
         wait::until(context, &format!("deletion of pool {name} on {node}"), || async {
             match context.client.pool(name, node).await {

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use stor_api::client::{Filter, Wish};
+use stor_api::client::Filter;
 use stor_api::maintenance::PoolReplacement;
 use stor_api::objects::{Pool, PoolSpec, PoolState, ReplicaState};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use super::wipe;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::{confirm, preview_steps};
+use crate::output::preview_steps;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -55,16 +55,8 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
         wipe: args.wipe,
         shown: Vec::new(),
     };
-    let request = Wish::ReplacePool {
-        name,
-        node,
-        storage: &storage,
-        force,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    let plan = context.client.plan(&request).await?;
+    let request = calls::replace_pool(name, node, &storage, force);
+    let plan = context.prepare(request).await?.plan().await?;
     if context.yes {
         context.out.announce(&plan);
     } else {
@@ -72,7 +64,7 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
             "The storage of pool {name} on {node} will be replaced. The cluster will:\n  {}\n",
             preview_steps(&plan.steps).join("\n  ")
         );
-        confirm(&question, &command(&args))?;
+        context.confirm(&question, &command(&args))?;
         if storage.wipe {
             let spec = PoolSpec {
                 name: name.to_owned(),
@@ -86,7 +78,9 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
         }
     }
     let lost = rebuildable(context, name, node).await?;
-    let pool = context.client.replace_pool(name, node, &storage, force).await?;
+    let pool = context
+        .send(calls::replace_pool(name, node, &storage, force))
+        .await?;
     if context.no_wait {
         let text = format!("pool {name} on {node} is being replaced\n");
         return context.out.object(&pool, |_| text);

@@ -1,6 +1,7 @@
 //! `storctl pool create` on several nodes. All requests are sent before the first wait, so the nodes work in
 //! parallel, and one that fails does not affect the others.
 
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{NodeKind, NodeState, Pool, PoolSpec};
 
@@ -45,7 +46,7 @@ pub(super) async fn run(
         return context.for_all(&targets, each).await;
     }
     let mut context = context.clone();
-    if template.wipe && !context.yes {
+    if template.wipe && context.asks() {
         let mut specs: Vec<&mut PoolSpec> = targets.iter_mut().flatten().collect();
         wipe::confirm_wipe_on_nodes(&context, &mut specs, nodes).await?;
         // Reading the list of disks does not count against the time limit.
@@ -81,7 +82,7 @@ async fn send(context: &Context, spec: &PoolSpec) -> Result<Accepted, Failure> {
     let before = context.client.pool(&spec.name, &spec.node).await;
     Ok(Accepted {
         spec: spec.clone(),
-        pool: context.client.create_pool(spec).await?,
+        pool: context.send(calls::create_pool(spec)).await?,
         is_new: matches!(before, Err(Error::NotFound { .. })),
     })
 }

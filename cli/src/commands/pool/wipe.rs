@@ -7,7 +7,6 @@ use stor_api::size;
 
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::confirm;
 
 /// Lists the disks whose data would be lost, asks for confirmation, and returns the fingerprints of the
 /// confirmed disks.
@@ -27,7 +26,7 @@ pub(super) async fn confirm_wipe(
             spec.node,
             lines.join("\n  ")
         );
-        confirm(
+        context.confirm(
             &question,
             &command_line(spec, verb, &format!("--node {}", spec.node)),
         )?;
@@ -65,7 +64,7 @@ pub(super) async fn confirm_wipe_on_nodes(
         "All data on these disks will be lost:\n  {}\n",
         lines.join("\n  ")
     );
-    confirm(&question, &command_line(spec, "create", &selection))
+    context.confirm(&question, &command_line(spec, "create", &selection))
 }
 
 async fn disks_with_data(context: &Context, spec: &PoolSpec) -> Result<Vec<Disk>, Failure> {

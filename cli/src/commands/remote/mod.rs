@@ -4,9 +4,10 @@ pub(super) mod access;
 
 use std::path::PathBuf;
 
+use access::AccessArgs;
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
 use stor_api::objects::{Remote, RemoteChange};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -14,9 +15,8 @@ use crate::duration::short_time;
 use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, confirm, note};
+use crate::output::{Done, note};
 use crate::parse;
-use access::AccessArgs;
 
 /// Subcommands of `storctl remote`.
 #[derive(Debug, Subcommand)]
@@ -163,12 +163,7 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
             args.remote
         }
     };
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_remote_change(&name, &change).await?);
-    }
-    let remote = context.client.change_remote(&name, &change).await?;
+    let remote = context.send(calls::change_remote(&name, &change)).await?;
     warn(&remote);
     context.out.object(&remote, |remote| {
         if change.grant.is_empty() && change.revoke.is_empty() {
@@ -196,10 +191,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let existing = args
         .if_exists
         .check_lookup(&format!("remote {}", spec.name), lookup, |one| Some(&one.created))?;
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_remote(&spec).await?);
-    }
-    let remote = context.client.create_remote(&spec).await?;
+    let remote = context.send(calls::create_remote(&spec)).await?;
     warn(&remote);
     context.out.created(existing, &remote, |remote| {
         format!("remote {} created\n", remote.name)
@@ -213,12 +205,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_remote_deletion(name).await?);
-    }
-    if !context.yes {
+    let request = context.prepare(calls::delete_remote(name)).await?;
+    if context.asks() {
         let secrets = if context.client.remote(name).await?.encrypted {
             " and its passphrase"
         } else {
@@ -226,9 +214,9 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         };
         let question =
             format!("Remote {name}{secrets} will be removed from the cluster. Its backups will be kept.");
-        confirm(&question, &format!("storctl remote delete {name}"))?;
+        context.confirm(&question, &format!("storctl remote delete {name}"))?;
     }
-    context.client.delete_remote(name).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("remote", name, "deleted"),
         &format!("remote {name} deleted"),

@@ -12,18 +12,13 @@ use stor_api::objects::{
     BackupJob, BackupJobKind, BackupJobState, Schedule, ScheduleRun, ScheduleState, SnapshotState,
 };
 
-use crate::commands::backup::warn_of_unverified;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;
 use crate::wait::{Backoff, through_outage};
 
 pub(super) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
-    let call = calls::run_schedule(name);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let run = context.client.send(call).await?;
+    let run = context.send(calls::run_schedule(name)).await?;
     if context.no_wait {
         return context
             .out

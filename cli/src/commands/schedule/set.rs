@@ -79,16 +79,16 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     change.selector = parse::properties(args.selector)?;
     change.freeze = parse::toggle(args.freeze, args.no_freeze);
     change.group = parse::toggle(args.group, args.no_group);
-    if !context.yes && !context.dry_run {
+    if context.asks() {
         let before = context.client.schedule(name).await?;
         if keeps_less(&before, &change) {
             let warning = format!(
                 "Schedule {name} will delete what the new rules do not keep (until now: {}).",
                 before.describe_retention()
             );
-            let dry_run = calls::change_schedule(name, &change).dry_run();
+            let request = context.prepare(calls::change_schedule(name, &change)).await?;
             let command = format!("storctl schedule set {name} …");
-            context.confirm_plan(dry_run, &warning, &command).await?;
+            request.confirm_plan(&warning, &command).await?;
         }
     }
     send(context, name, &change).await
@@ -113,11 +113,7 @@ pub(super) async fn pause(context: &Context, names: &[String], paused: bool) -> 
 }
 
 async fn send(context: &Context, name: &str, change: &ScheduleChange) -> Result<(), Failure> {
-    let call = calls::change_schedule(name, change);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let schedule = context.client.send(call).await?;
+    let schedule = context.send(calls::change_schedule(name, change)).await?;
     context.out.object(&schedule, |schedule| match change.paused {
         Some(true) => format!("schedule {name} paused\n"),
         Some(false) => format!("schedule {name} resumed; next run at {}\n", next_run(schedule)),

@@ -7,10 +7,11 @@ pub(crate) use args::TargetVerb;
 use stor_api::calls::{self, Call, Method};
 use stor_api::objects::{Event, Page, Target, TargetProtocol, TargetState};
 
+use crate::change::Change;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::found;
-use crate::output::{Done, confirm, note};
+use crate::output::{Done, note};
 use crate::wait::{self, PollResult};
 
 /// Runs a `storctl target` subcommand.
@@ -48,10 +49,8 @@ async fn create(context: &Context, args: args::CreateArgs) -> Result<(), Failure
     let (name, call) = (&spec.name, calls::create_target(&spec));
     let lookup = context.client.target(name).await;
     let existing = if_exists.check_lookup(&format!("target {name}"), lookup, |one| Some(&one.created))?;
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let target = send_and_wait(context, call, "creation").await?;
+    let request = context.prepare(call).await?;
+    let target = send_and_wait(context, request, "creation").await?;
     context.out.created(existing, &target, render::summary)?;
     if target.protocol == TargetProtocol::Iscsi && target.sector_size != 512 {
         context
@@ -67,12 +66,10 @@ async fn create(context: &Context, args: args::CreateArgs) -> Result<(), Failure
 async fn set(context: &Context, args: args::SetArgs) -> Result<(), Failure> {
     let (name, change) = args.into_request()?;
     let call = calls::change_target(&name, &change);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
+    let request = context.prepare(call).await?;
     // The API accepts an absent initiator, so that a retry is safe. A misspelt one must not pass silently.
     let before = context.client.target(&name).await?.initiators;
-    let target = send_and_wait(context, call, "change").await?;
+    let target = send_and_wait(context, request, "change").await?;
     let removed = before.iter().filter(|one| !target.initiators.contains(one));
     if removed.count() < change.disallow.len() {
         let admitted = target.initiators.join(", ");
@@ -107,10 +104,8 @@ async fn move_to(context: &Context, name: &str, to: Option<String>) -> Result<()
         );
     };
     let call = calls::move_target(name, to);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    let target = send_and_wait(context, call, "move").await?;
+    let request = context.prepare(call).await?;
+    let target = send_and_wait(context, request, "move").await?;
     if !context.no_wait && target.gateway.as_ref() != Some(to) {
         return Err(failure(
             context,
@@ -123,8 +118,12 @@ async fn move_to(context: &Context, name: &str, to: Option<String>) -> Result<()
 }
 
 /// Waits until one of the target's nodes serves it.
-async fn send_and_wait(context: &Context, call: Call<Target>, operation: &str) -> Result<Target, Failure> {
-    let target = context.client.send(call).await?;
+async fn send_and_wait(
+    context: &Context,
+    request: Change<'_, Target>,
+    operation: &str,
+) -> Result<Target, Failure> {
+    let target = request.send().await?;
     if context.no_wait {
         return Ok(target);
     }
@@ -172,19 +171,16 @@ async fn failure(context: &Context, name: &str, title: String) -> Failure {
 }
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
-    let call = calls::delete_target(name, force);
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
-    if !context.yes {
+    let request = context.prepare(calls::delete_target(name, force)).await?;
+    if context.asks() {
         let volume = context.client.target(name).await?.volume;
         let question = format!(
             "Target {name} will be deleted, and its initiators lose the disk. Volume {volume} is kept."
         );
         let flag = if force { " --force" } else { "" };
-        confirm(&question, &format!("storctl target delete {name}{flag}"))?;
+        context.confirm(&question, &format!("storctl target delete {name}{flag}"))?;
     }
-    context.client.send(call).await?;
+    request.send().await?;
     if context.no_wait {
         return context.out.done(
             &Done::new("target", name, "deleting"),

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::objects::{Controller, TenantSpec, TokenRole, TokenSpec};
 use stor_input::address::{self, PEER_PORT};
 
@@ -72,20 +72,21 @@ pub(super) async fn print_values(
     };
     // The tokens of a tenant that does not exist yet cannot be planned.
     let requests = match new {
-        Some(new) => vec![Wish::CreateTenant(new)],
-        None => vec![Wish::CreateToken(&spec), Wish::TenantJoinToken { name: tenant }],
+        Some(new) => vec![calls::create_tenant(new).dry_run()],
+        None => vec![
+            calls::create_token(&spec.clone().into()).dry_run(),
+            calls::tenant_join_token(tenant).dry_run(),
+        ],
     };
-    if context.handle_dry_run_all(&requests).await? {
-        return Ok(());
-    }
+    context.preview(requests).await?;
     let (addresses, mut notes) = addresses(&client.controllers().await?)?;
     // Create the file first, because a token that cannot be saved is useless.
     let mut manifest = secret_file.map(Manifest::create).transpose()?;
     if let Some(new) = new {
-        client.create_tenant(new).await?;
+        context.send(calls::create_tenant(new)).await?;
     }
     let token = client.create_token(&spec).await?.token;
-    let join_token = client.tenant_join_token(tenant).await?.token;
+    let join_token = context.send(calls::tenant_join_token(tenant)).await?.token;
     let mut commands = Vec::new();
     let secret = if let Some(manifest) = &mut manifest {
         manifest.write(&token, &join_token)?;

@@ -5,7 +5,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_api::objects::{Audited, NewToken, TokenDetails, TokenRequest, TokenRole, TokenSpec};
 
 use crate::commands::completion;
@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
 use crate::output::table::{Column, Table};
-use crate::output::{Done, confirm, note};
+use crate::output::{Done, note};
 use crate::parse;
 
 mod renew;
@@ -98,16 +98,12 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::DeleteToken { name }).await? {
-        return Ok(());
-    }
-    if !context.yes {
-        confirm(
-            &format!("Token {name} will be revoked. Clients that use it lose access immediately."),
-            &format!("storctl token delete {name}"),
-        )?;
-    }
-    context.client.delete_token(name).await?;
+    let request = context.prepare(calls::delete_token(name)).await?;
+    context.confirm(
+        &format!("Token {name} will be revoked. Clients that use it lose access immediately."),
+        &format!("storctl token delete {name}"),
+    )?;
+    request.send().await?;
     context.out.done(
         &Done::new("token", name, "deleted"),
         &format!("token {name} deleted"),
@@ -146,9 +142,9 @@ pub(crate) async fn create_and_output(
 ) -> Result<(), Failure> {
     let mut request = TokenRequest::from(spec);
     request.networks = networks;
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_token(&request).await?);
-    }
+    context
+        .preview(vec![calls::create_token(&request).dry_run()])
+        .await?;
     let validity = |expires: Option<&String>| match expires {
         Some(expires) => format!("until {}", short_time(expires)),
         None => "until it is deleted".to_owned(),

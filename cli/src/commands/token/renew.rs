@@ -1,11 +1,10 @@
 //! `storctl token renew`: updates a token to pin the cluster's current CA. The secret does not change.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
+use std::{fs, io};
 
-use stor_api::client::Wish;
+use stor_api::calls;
 use stor_host::atomic_file::{Draft, OWNER_ONLY};
 use stor_pki::AccessToken;
 
@@ -22,15 +21,13 @@ pub(super) async fn renew(context: &Context) -> Result<(), Failure> {
                  https://HOST:PORT",
         ));
     };
-    if context.handle_dry_run(&Wish::RenewToken).await? {
-        return Ok(());
-    }
+    let request = context.prepare(calls::renew_token()).await?;
     let renew_failure = |error: String| {
         Failure::failed(format!("cannot renew the token in {}", path.display())).detail(error)
     };
     let text = stor_input::text::read(path).map_err(|error| renew_failure(error.to_string()))?;
     let token: AccessToken = text.parse().map_err(|error| renew_failure(format!("{error}")))?;
-    let renewed = context.client.renew_token().await?;
+    let renewed = request.send().await?;
     let token = token
         .with_fingerprint(&renewed.fingerprint)
         .ok_or_else(|| renew_failure("the controller did not return a valid CA fingerprint".to_owned()))?;

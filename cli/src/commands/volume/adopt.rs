@@ -1,12 +1,12 @@
 //! `storctl volume adopt`: recovers a volume that is locked because the catalogue is older than the data on
 //! its replicas, or that has only stale replicas left.
 
+use stor_api::calls;
 use stor_api::objects::{AdoptionRequest, VolumeAdoption};
 
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::confirm;
 use crate::parse;
 
 /// Arguments of `volume adopt`.
@@ -45,25 +45,19 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
     } = args;
     let mut adoption = AdoptionRequest::from(VolumeAdoption { id, force, tenant });
     (adoption.sector_size, adoption.wrapped_key) = (sector_size, wrapped_key);
-    if context.dry_run {
-        return context
-            .out
-            .plan(&context.client.plan_adoption(&name, &adoption).await?);
-    }
+    let request = context.prepare(calls::adopt_volume(&name, &adoption)).await?;
     if force && context.yes {
-        context
-            .out
-            .announce(&context.client.plan_adoption(&name, &adoption).await?);
+        context.out.announce(&request.plan().await?);
     } else if force {
-        let plan = context.client.plan_adoption(&name, &adoption).await?;
+        let plan = request.plan().await?;
         let question = format!(
             "Volume {name} will be adopted from the replicas that have reported:\n  {}\nData stored only on \
              other replicas will be lost.",
             plan.steps.join("\n  ")
         );
-        confirm(&question, &format!("storctl volume adopt {name} --force"))?;
+        context.confirm(&question, &format!("storctl volume adopt {name} --force"))?;
     }
-    let volume = context.client.adopt_volume_with(&name, &adoption).await?;
+    let volume = request.send().await?;
     context.out.object(&volume, |volume| {
         let in_sync: Vec<&str> = volume
             .replicas

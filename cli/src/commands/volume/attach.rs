@@ -1,14 +1,15 @@
 //! `storctl volume attach` and `storctl volume detach`.
 
 use clap::Args;
-use stor_api::client::{Client, Wish};
+use stor_api::calls;
+use stor_api::client::Client;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
 
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{Done, confirm};
+use crate::output::Done;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -72,20 +73,12 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
         shared,
         ..AttachmentSpec::default()
     };
-    if context
-        .handle_dry_run(&Wish::Attach {
-            volume: &name,
-            spec: &spec,
-        })
-        .await?
-    {
-        return Ok(());
-    }
+    let request = context.prepare(calls::attach(&name, &spec)).await?;
     // Any error recurs in the attach request, which describes it better.
     let before = context.client.volume_details(&name).await.ok();
     let needs_key = before
         .is_some_and(|volume| volume.encrypted && !volume.attachments.iter().any(|a| a.node == spec.node));
-    let attachment = context.client.attach(&name, &spec).await?;
+    let attachment = request.send().await?;
     let attachment = if context.no_wait {
         attachment
     } else if needs_key {
@@ -115,7 +108,7 @@ async fn wait_or_detach(context: &Context, name: &str, node: &str) -> Result<Att
         result => return result,
     };
     let detach = async {
-        context.client.detach(name, node, false).await?;
+        context.send(calls::detach(name, node, false)).await?;
         wait_until_detached(context, name, node).await
     };
     Err(match detach.await {
@@ -199,20 +192,11 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
     if cancel {
         return cancel_detach(context, name, node).await;
     }
-    if context
-        .handle_dry_run(&Wish::Detach {
-            volume: &name,
-            node: &node,
-            force,
-        })
-        .await?
-    {
-        return Ok(());
-    }
-    if force && !context.yes {
+    let request = context.prepare(calls::detach(&name, &node, force)).await?;
+    if force && context.asks() {
         confirm_fencing(context, &name, &node).await?;
     }
-    context.client.detach(&name, &node, force).await?;
+    request.send().await?;
     if context.no_wait {
         return context.out.done(
             &Done::new("volume", &name, "detaching").on(&node),
@@ -263,7 +247,7 @@ async fn confirm_fencing(context: &Context, name: &str, node: &str) -> Result<()
     let volume = context.client.volume(name).await?;
     let found = volume.attachments.iter().find(|a| a.node == node);
     match found.filter(|a| a.state != AttachmentState::Unknown) {
-        Some(attachment) => confirm(
+        Some(attachment) => context.confirm(
             &fencing_warning(attachment),
             &format!("storctl volume detach {name} --node {node} --force"),
         ),

@@ -1,9 +1,9 @@
 //! `storctl volume create --from-volume`: clones a volume. The controller completes the clone even if the
 //! client stops waiting.
 
-use stor_api::client::{Error, Wish};
-use stor_api::name;
+use stor_api::client::Error;
 use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
+use stor_api::{calls, name};
 
 use super::created_from_message;
 use crate::commands::snapshot;
@@ -19,16 +19,13 @@ pub(super) async fn clone(
     spec: &RestoreSpec,
     existing: Option<Existing>,
 ) -> Result<(), Failure> {
-    if context
-        .handle_dry_run(&Wish::Clone { volume: source, spec })
-        .await?
-    {
-        return Ok(());
-    }
+    let request = context
+        .prepare(calls::clone_volume(source, &spec.clone().into()))
+        .await?;
     if existing.is_none() {
         snapshot::warn_of_copying(context, &[source]).await?;
     }
-    context.client.clone_volume(source, spec).await?;
+    request.send().await?;
     if context.no_wait {
         let message = format!("volume {} is being created from {source}\n", spec.name);
         return context

@@ -1,16 +1,15 @@
 //! `storctl volume delete`.
 
-use stor_api::calls;
-use stor_api::client::{Client, Error, Filter, Wish};
+use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{Tombstone, TombstoneState, Volume};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use super::attach::fencing_warning;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
-use crate::output::{Done, confirm, width};
+use crate::output::{Done, width};
 use crate::wait::{self, PollResult};
 
 pub(super) async fn delete(
@@ -29,20 +28,18 @@ pub(super) async fn delete(
     } else {
         calls::delete_volume_and_snapshots(name, force)
     };
-    if context.dry_run {
-        return context.out.plan(&context.client.send(call.dry_run()).await?);
-    }
+    let request = context.prepare(call).await?;
     // Fetch the volume first: its id distinguishes its tombstones from those of earlier volumes with the same
     // name.
-    let volume = if force || !context.yes {
+    let volume = if force || context.asks() {
         Some(context.client.volume(name).await?)
     } else {
         None
     };
-    if let Some(volume) = volume.as_ref().filter(|_| !context.yes) {
-        confirm_deletion(volume, force, to_delete.len())?;
+    if let Some(volume) = volume.as_ref().filter(|_| context.asks()) {
+        confirm_deletion(context, volume, force, to_delete.len())?;
     }
-    context.client.send(call).await?;
+    request.send().await?;
     if let Some(volume) = volume.filter(|_| force) {
         return finish_forced_delete(context, &volume).await;
     }
@@ -64,13 +61,11 @@ pub(super) async fn delete(
 
 /// Marks a volume for deferred deletion: it is deleted together with its last snapshot.
 pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::RetireVolume { name }).await? {
-        return Ok(());
+    let request = context.prepare(calls::retire_volume(name)).await?;
+    if context.asks() {
+        confirm_deletion(context, &context.client.volume(name).await?, false, 0)?;
     }
-    if !context.yes {
-        confirm_deletion(&context.client.volume(name).await?, false, 0)?;
-    }
-    context.client.retire_volume(name).await?;
+    request.send().await?;
     context.out.done(
         &Done::new("volume", name, "deleting"),
         &format!("volume {name} will be deleted when it has no more snapshots"),
@@ -91,7 +86,12 @@ async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<snapshot::Nam
     Ok(names.collect())
 }
 
-fn confirm_deletion(volume: &Volume, force: bool, snapshots: usize) -> Result<(), Failure> {
+fn confirm_deletion(
+    context: &Context,
+    volume: &Volume,
+    force: bool,
+    snapshots: usize,
+) -> Result<(), Failure> {
     let name = &volume.name;
     let size = size::format(volume.size_bytes);
     let mut question = format!(
@@ -108,7 +108,7 @@ fn confirm_deletion(volume: &Volume, force: bool, snapshots: usize) -> Result<()
     }
     let force = if force { " --force" } else { "" };
     let snapshots = if snapshots > 0 { " --snapshots" } else { "" };
-    confirm(
+    context.confirm(
         &question,
         &format!("storctl volume delete {name}{snapshots}{force}"),
     )

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use attach::{AttachArgs, DetachArgs};
 use clap::Subcommand;
-use stor_api::client::{Client, Error, Filter, Wish};
+use placement::PlacementArgs;
+use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{Checksums, Replica, ReplicaState, RestoreSpec, Volume, VolumeDetails, VolumeState};
-use stor_api::size;
+use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
-use crate::commands::completion;
-use crate::commands::snapshot;
+use crate::commands::{completion, snapshot};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists};
@@ -33,9 +34,6 @@ mod scrub;
 mod set;
 mod transfer;
 mod unclaimed;
-
-use attach::{AttachArgs, DetachArgs};
-use placement::PlacementArgs;
 
 /// Subcommands of `storctl volume`.
 #[derive(Debug, Subcommand)]
@@ -278,18 +276,13 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         (None, Some(volume)) => return clone::clone(context, &volume, &spec, existing).await,
         (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
     };
-    let request = Wish::Restore {
-        volume: &from.volume,
-        name: &from.name,
-        spec: &spec,
-    };
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
+    let request = context
+        .prepare(calls::restore(&from.volume, &from.name, &spec.clone().into()))
+        .await?;
     if existing.is_none() {
         snapshot::warn_of_copying(context, &[from.volume.as_str()]).await?;
     }
-    let mut volume = context.client.restore(&from.volume, &from.name, &spec).await?;
+    let mut volume = request.send().await?;
     if !context.no_wait {
         volume = wait_until_created(context, &spec.name).await?;
         clone::warn_of_loss(context, &spec.name).await;
@@ -331,10 +324,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         ));
     }
     let existing = check_existing(context, &spec.name, args.if_exists).await?;
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_volume(&spec).await?);
-    }
-    let mut volume = context.client.create_volume_with(&spec).await?;
+    let mut volume = context.send(calls::create_volume(&spec)).await?;
     if let Some(key_file) = key_file.filter(|_| volume.wrapped_key != spec.wrapped_key) {
         let existing = format!("the existing volume {}", spec.name);
         let opened = key_file.open(&existing, volume.wrapped_key.as_deref());

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueHint};
+use stor_api::calls;
 use stor_api::objects::Rekey;
 
 use crate::commands::completion;
@@ -42,10 +43,7 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
     }
     let wrapped = new.wrap(&old.open(&object, current.as_deref())?)?;
     let rekey = Rekey::new(current.unwrap_or_default(), wrapped);
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_rekey(name, &rekey).await?);
-    }
-    context.client.rekey_volume(name, &rekey).await?;
+    context.send(calls::rekey_volume(name, &rekey)).await?;
     context.out.remark(
         "nodes need the new key at the next attach; keep the old one for existing clones and backups, which \
          keep the key that they were made with",

@@ -1,31 +1,31 @@
 //! `storctl volume set --replicas`: changes the replica count and waits for the replicas.
 
+use stor_api::calls;
 use stor_api::objects::{ReplicaCountChange, Volume};
 
-use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::confirm;
 use crate::wait::{self, PollResult};
 
 /// Applies the change.
 pub(super) async fn set(context: &Context, name: &str, change: &ReplicaCountChange) -> Result<(), Failure> {
     let client = &context.client;
-    let plan = client.plan_replica_count(name, change).await?;
+    let request = context.prepare(calls::set_replica_count(name, change)).await?;
+    let plan = request.plan().await?;
     let before = client.volume(name).await?;
     let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
-    if staying > usize::from(change.replicas) && !context.yes {
+    if staying > usize::from(change.replicas) {
         let question = format!(
             "Volume {name} will keep only {} of its {staying} replicas.",
             change.replicas
         );
-        confirm(
+        context.confirm(
             &question,
             &format!("storctl volume set {name} --replicas {}", change.replicas),
         )?;
     }
     context.out.announce(&plan);
-    client.set_replica_count(name, change).await?;
+    request.send().await?;
     if context.no_wait {
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! `storctl volume resize`: grows a volume or cancels a pending resize.
 
-use stor_api::client::{Client, Wish};
+use stor_api::client::Client;
 use stor_api::objects::{Volume, VolumeChange};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -46,26 +46,16 @@ pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> 
             size::BLOCK
         ));
     }
-    let request = Wish::ChangeVolume {
-        name,
-        change: &change,
-    };
     // The API refuses a size below a pending target, so that a repeated request cannot undo a resize.
     let replaces = |target: &u64| (before.size_bytes..*target).contains(&wanted.bytes);
     if let Some(target) = before.growing_to_bytes.filter(replaces) {
-        if context.handle_dry_run(&Wish::CancelResize { name }).await? {
-            return Ok(());
-        }
-        context.client.cancel_resize(name).await?;
+        context.send(calls::cancel_resize(name)).await?;
         context.out.remark(&format!(
             "cancelled the pending resize to {}",
             size::format(target)
         ));
     }
-    if context.handle_dry_run(&request).await? {
-        return Ok(());
-    }
-    let volume = context.client.change_volume(name, &change).await?;
+    let volume = context.send(calls::change_volume(name, &change)).await?;
     let volume = if context.no_wait {
         volume
     } else {
@@ -93,10 +83,7 @@ pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> 
 }
 
 pub(super) async fn cancel(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.handle_dry_run(&Wish::CancelResize { name }).await? {
-        return Ok(());
-    }
-    let volume = context.client.cancel_resize(name).await?;
+    let volume = context.send(calls::cancel_resize(name)).await?;
     context.out.object(&volume, |volume| {
         let size = size::format(volume.size_bytes);
         format!("the size of volume {name} is {size}; no resize is pending\n")

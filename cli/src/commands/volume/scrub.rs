@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use stor_api::calls;
-use stor_api::client::{Client, Wish};
+use stor_api::client::Client;
 use stor_api::objects::{ChecksumState, ChecksumStatus, Scrub, ScrubSpec, ScrubState, VolumeDetails};
-use stor_api::size;
+use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::confirm;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -53,23 +51,13 @@ pub(crate) struct ScrubArgs {
 pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Failure> {
     let (client, name) = (&context.client, args.name.as_str());
     if args.acknowledge {
-        let request = Wish::AcknowledgeScrub { volume: name };
-        if context.handle_dry_run(&request).await? {
-            return Ok(());
-        }
-        let volume = client.acknowledge_scrub(name).await?;
+        let volume = context.send(calls::acknowledge_scrub(name)).await?;
         return context.out.object(&volume, |_| {
             format!("scrub findings for volume {name} acknowledged\n")
         });
     }
     if args.cancel {
-        if context
-            .handle_dry_run(&Wish::CancelScrub { volume: name })
-            .await?
-        {
-            return Ok(());
-        }
-        let volume = client.send(calls::cancel_scrub(name).returning()).await?;
+        let volume = context.send(calls::cancel_scrub(name).returning()).await?;
         return context.out.object(&volume, render_status);
     }
     let spec = ScrubSpec {
@@ -82,22 +70,20 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
     } else {
         calls::scrub(name, &spec).returning()
     };
-    if context.dry_run {
-        return context.out.plan(&client.send(call.dry_run()).await?);
-    }
-    if args.accept && !context.yes {
+    let request = context.prepare(call).await?;
+    if args.accept && context.asks() {
         let known = client.volume_details(name).await?.checksums.lost_offsets.len();
         let question =
             format!("Reads of all lost sectors of volume {name} ({known} known) will return wrong data.");
         let prefer = spec
             .prefer
             .map_or_else(String::new, |node| format!(" --prefer {node}"));
-        confirm(
+        context.confirm(
             &question,
             &format!("storctl volume scrub {name} --accept{prefer}"),
         )?;
     }
-    let started = client.send(call).await?;
+    let started = request.send().await?;
     if !args.wait || context.no_wait {
         return context.out.object(&started, render_status);
     }

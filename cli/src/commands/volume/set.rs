@@ -1,12 +1,9 @@
 //! `storctl volume set`: changes the settings of a volume.
 
 use clap::{ArgGroup, Args};
-use stor_api::calls;
-use stor_api::client::{Client, Error, Wish};
-use stor_api::objects::{
-    ChecksumState, Checksums, Limits, Plan, ReplicaCountChange, VolumeChange, VolumeDetails,
-};
-use stor_api::size;
+use stor_api::client::{Client, Error};
+use stor_api::objects::{ChecksumState, Checksums, Limits, ReplicaCountChange, VolumeChange, VolumeDetails};
+use stor_api::{calls, size};
 
 use super::{replica_count, volume_and_replicas};
 use crate::ceiling::{MIN_PLAUSIBLE_BANDWIDTH, limits};
@@ -135,7 +132,8 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     if context.dry_run || changes.len() + count.iter().len() + switches.len() > 1 {
         let mut steps = Vec::new();
         if let Some(count) = &count {
-            steps.extend(client.plan_replica_count(name, count).await?.steps);
+            let dry_run = calls::set_replica_count(name, count).dry_run();
+            steps.extend(client.send(dry_run).await?.steps);
         }
         for change in &changes {
             steps.extend(plan_change(client, name, change, args.min_in_sync).await?);
@@ -143,22 +141,17 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         for call in &switches {
             steps.extend(client.send(call.clone().dry_run()).await?.steps);
         }
-        if context.dry_run {
-            return context.out.plan(&Plan {
-                steps,
-                placement: Vec::new(),
-            });
-        }
+        context.preview_steps(steps)?;
     }
     // First, because it may ask for confirmation.
     if let Some(count) = &count {
         replica_count::set(context, name, count).await?;
     }
     for change in &changes {
-        client.change_volume(name, change).await?;
+        context.send(calls::change_volume(name, change)).await?;
     }
     for call in switches {
-        client.send(call).await?;
+        context.send(call).await?;
     }
     let volume = if args.wait && !context.no_wait {
         wait_until_converted(context, name).await?
@@ -194,7 +187,7 @@ async fn plan_change(
     change: &VolumeChange,
     min_in_sync: Option<u8>,
 ) -> Result<Vec<String>, Failure> {
-    let plan = client.plan(&Wish::ChangeVolume { name, change }).await;
+    let plan = client.send(calls::change_volume(name, change).dry_run()).await;
     if let Some((class, min)) = change.class.as_ref().zip(min_in_sync) {
         let replicas = client.class(class).await?.spec.replicas;
         if min > replicas {

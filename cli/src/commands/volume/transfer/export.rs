@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use clap::{ValueEnum as _, ValueHint};
 use futures_util::{StreamExt as _, stream};
 use stor_api::objects::SnapshotPart;
-use stor_api::size;
 use stor_api::transfer::{
     ContentChecksum, ExportRequest, MAX_CHUNK_BYTES, Transfer, TransferState, data_runs,
 };
+use stor_api::{calls, size};
 use stor_encryption::Cipher;
 use stor_input::disk_image::Format;
 use tokio::sync::mpsc;
@@ -92,9 +92,9 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         return Err(Failure::new(Exit::Usage, format!("volume {volume} is encrypted"))
             .help("pass --key-file to decrypt it, or --raw to export the ciphertext"));
     }
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_export(&request).await?);
-    }
+    context
+        .preview(vec![calls::start_export(&request).dry_run()])
+        .await?;
     let stream = is_stream.then(|| Sink::stream(path, args.force)).transpose()?;
     let work = async {
         let (image, sink) = match stream {

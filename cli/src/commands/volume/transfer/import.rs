@@ -7,10 +7,10 @@ use clap::ValueHint;
 use futures_util::{StreamExt as _, stream};
 use stor_api::client::Error;
 use stor_api::objects::{Checksums, VolumeState};
-use stor_api::size;
 use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
+use stor_api::{calls, size};
 use stor_encryption::{Cipher, DataKey};
 use stor_input::disk_image;
 use tokio::sync::mpsc;
@@ -115,9 +115,9 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     }
     let session = Session::new(context, format!("import of volume {name}"));
     let request = ImportRequest::new(session.id.clone(), volume);
-    if context.dry_run {
-        return context.out.plan(&context.client.plan_import(&request).await?);
-    }
+    context
+        .preview(vec![calls::start_import(&request).dry_run()])
+        .await?;
     let (file, is_streamed) = (source.name.clone(), source.is_piped);
     let work = async {
         let transfer = start(&session, &request).await?;
