@@ -1,36 +1,21 @@
 //! The `storctl snapshot` commands.
 
 use clap::Subcommand;
-use stor_api::client::{Error, Filter};
-use stor_api::name::{self, Kind};
-use stor_api::objects::{
-    Pool, Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec,
-    SnapshotState, SnapshotsRequest, Volume,
-};
 use stor_api::{calls, size};
+use stor_api::client::Filter;
+use stor_api::objects::{Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec, SnapshotState, SnapshotsRequest, Volume};
 
+use crate::parse;
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
-use crate::existing::{IfExists, found, timestamp_name};
-use crate::output::table::{Column, Fields, Table};
+use crate::existing::{IfExists, found};
 use crate::output::{Done, width};
-use crate::parse;
-use crate::wait::{self, PollResult};
-
-/// A snapshot reference in the form `VOLUME@NAME`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
-    pub(crate) volume: String,
-    pub(crate) name: String,
-}
-
-impl std::fmt::Display for Name {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}", self.volume, self.name)
-    }
-}
+use crate::output::table::{Column, Fields, Table};
+use crate::snapshot_name::{Name, self};
+use crate::wait::snapshot::{creation_progress, percent, wait_until_deleted, wait_until_ready, warn_of_copying};
+use crate::wait::volume::wait_until_created;
 
 /// Subcommands of `storctl snapshot`.
 #[derive(Debug, Subcommand)]
@@ -38,7 +23,7 @@ pub(crate) enum SnapshotVerb {
     /// Create a snapshot of a volume, or of several volumes at the same instant
     Create {
         /// Snapshots to create, named after the time unless @NAME is given; either all or none are created
-        #[arg(required = true, value_name = "VOLUME[@NAME]", add = completion::volumes(), value_parser = new_snapshot)]
+        #[arg(required = true, value_name = "VOLUME[@NAME]", add = completion::volumes(), value_parser = snapshot_name::new_snapshot)]
         snapshots: Vec<Name>,
         /// Freeze each mounted file system, so that the snapshot also has the data that was not synced
         #[arg(long)]
@@ -58,7 +43,7 @@ pub(crate) enum SnapshotVerb {
     /// Create a new volume from a snapshot; `volume create --from-snapshot` has more options
     Restore {
         /// Snapshot to restore
-        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshot: Name,
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
@@ -69,46 +54,24 @@ pub(crate) enum SnapshotVerb {
     /// Show the details of a snapshot, including its replicas and their space usage
     Describe {
         /// Snapshot to show
-        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshot: Name,
     },
     /// Delete a snapshot; volumes created from it are not affected
     Delete {
         /// Snapshots to delete
-        #[arg(required = true, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        #[arg(required = true, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshots: Vec<Name>,
     },
     /// Roll a detached volume back to a snapshot; its current data is lost
     Rollback {
         /// Snapshot to roll back to
-        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshot: Name,
         /// Cancel an unfinished rollback and return the volume to its previous state
         #[arg(long)]
         undo: bool,
     },
-}
-
-/// Parses a reference to an existing snapshot.
-pub(crate) fn existing(text: &str) -> Result<Name, String> {
-    match text.split_once('@') {
-        Some((volume, name)) if !volume.is_empty() && !name.is_empty() => Ok(Name {
-            volume: volume.to_owned(),
-            name: name.to_owned(),
-        }),
-        _ => Err(format!("invalid snapshot name {text:?}; expected VOLUME@NAME")),
-    }
-}
-
-/// Parses the name of a snapshot that may not exist yet. Without `@NAME`, it is named after the time.
-pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
-    let snapshot = if text.is_empty() || text.contains('@') {
-        existing(text)?
-    } else {
-        existing(&format!("{text}@{}", timestamp_name()))?
-    };
-    name::check(Kind::Snapshot, &snapshot.name).map_err(|e| e.to_string())?;
-    Ok(snapshot)
 }
 
 /// Runs a `storctl snapshot` subcommand.
@@ -218,101 +181,6 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
     })
 }
 
-/// Returns the progress message for a snapshot that is not ready, and the percentage copied on its slowest
-/// replica.
-pub(crate) fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f64>) {
-    let copying = snapshot
-        .copies
-        .iter()
-        .filter(|copy| copy.state == SnapshotCopyState::Copying);
-    let slowest = copying
-        .map(|copy| percent(copy.copied_bytes.unwrap_or(0), snapshot.size_bytes))
-        .min();
-    match slowest {
-        Some(percent) => ("being copied; writes continue", Some(f64::from(percent))),
-        None => ("being created", None),
-    }
-}
-
-fn percent(done: u64, size: u64) -> u8 {
-    u8::try_from(u128::from(done) * 100 / u128::from(size.max(1))).unwrap_or(100)
-}
-
-/// Warns in advance if the operation will be slow: pools without reflink support copy all allocated data.
-pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), Failure> {
-    let pools = context.client.pools().await?;
-    let mut copying = Vec::new();
-    for volume in volumes {
-        let Ok(volume) = context.client.volume(volume).await else {
-            // The request that follows reports the error for this volume.
-            continue;
-        };
-        for replica in &volume.replicas {
-            let needs_full_copy = |pool: &&Pool| {
-                pool.name == replica.pool && pool.node == replica.node && pool.snapshots == "copy"
-            };
-            if pools.iter().any(|pool| needs_full_copy(&pool)) {
-                let location = format!(
-                    "{} on {} ({})",
-                    replica.pool,
-                    replica.node,
-                    size::format(replica.allocated_bytes)
-                );
-                if !copying.contains(&location) {
-                    copying.push(location);
-                }
-            }
-        }
-    }
-    if !copying.is_empty() {
-        context.out.remark(&format!(
-            "no reflink support in pool {}: all allocated data will be copied, which takes time and extra \
-             space",
-            copying.join(", ")
-        ));
-    }
-    Ok(())
-}
-
-/// Waits until a snapshot is ready.
-async fn wait_until_ready(context: &Context, name: &Name) -> Result<SnapshotDetails, Failure> {
-    wait::until(context, &format!("creation of snapshot {name}"), || async {
-        let snapshot = context.client.snapshot_details(&name.volume, &name.name).await?;
-        match snapshot.state {
-            SnapshotState::Creating => {
-                let (status, percent) = creation_progress(&snapshot);
-                Ok(PollResult::Pending(status.to_owned(), percent))
-            }
-            SnapshotState::Ready => Ok(PollResult::Done(snapshot)),
-            SnapshotState::Failed => {
-                Err(Failure::failed(format!("cannot create snapshot {name}"))
-                    .detail(snapshot.snapshot.reason))
-            }
-            SnapshotState::Deleting => Err(Failure::failed(format!("snapshot {name} is being deleted"))),
-        }
-    })
-    .await
-}
-
-/// Waits until the deletion of a snapshot is complete.
-pub(crate) async fn wait_until_deleted(context: &Context, name: &Name) -> Result<(), Failure> {
-    wait::until(context, &format!("deletion of snapshot {name}"), || async {
-        match context.client.snapshot(&name.volume, &name.name).await {
-            Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
-            Err(error) => Err(error.into()),
-            Ok(snapshot) if snapshot.state != SnapshotState::Deleting => Ok(PollResult::Done(())),
-            Ok(snapshot) => {
-                let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
-                Ok(PollResult::Pending(
-                    format!("removing snapshot replicas on {}", nodes.join(", ")),
-                    None,
-                ))
-            }
-        }
-    })
-    .await
-}
-
 async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
     let request = context
         .prepare(calls::delete_snapshot(&name.volume, &name.name))
@@ -358,7 +226,7 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
              failed snapshot replica; or roll back to another snapshot; or keep the previous data: storctl \
              snapshot rollback {name} --undo"
         );
-        let result = volume::wait_until_created(context, &name.volume).await;
+        let result = wait_until_created(context, &name.volume).await;
         result.map_err(|failure| {
             if failure.exit == Exit::Failed {
                 failure.help(help)

@@ -7,27 +7,25 @@ use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
-use stor_api::objects::{self, Backup};
 use stor_api::size;
-use stor_backup::{
-    Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink,
-};
+use stor_api::objects::{Backup, self};
+use stor_backup::{Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink};
 use stor_encryption::Cipher;
 use stor_input::disk_image::Format;
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
-use super::decrypting_sink::DecryptingSink;
-use super::{BackupVerb, ListArgs, backup_name, render};
+use crate::parse;
 use crate::commands::remote::access::AccessArgs;
-use crate::commands::snapshot::Name;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::key_file::KeyFile;
 use crate::output::Output;
 use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
 use crate::output::progress::Progress;
-use crate::parse;
+use crate::snapshot_name::Name;
+use super::{BackupVerb, ListArgs, render};
+use super::decrypting_sink::DecryptingSink;
 
 const PAGE_SIZE: usize = 500;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);

@@ -8,20 +8,20 @@ mod restore;
 
 use clap::{Args, Subcommand};
 use job::Follower;
+use stor_api::{calls, size};
 use stor_api::client::{BackupRef, Filter};
 use stor_api::objects::{BackupJob, BackupSpec};
-use stor_api::{calls, size};
 
+use crate::{parse, watch};
 use crate::commands::completion;
 use crate::commands::remote::access::AccessArgs;
-use crate::commands::snapshot::{self, Name};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists, found};
 use crate::output::Done;
+use crate::snapshot_name::{Name, self};
 use crate::wait::through_outage;
-use crate::{parse, watch};
 
 pub(crate) use direct::run as run_without_cluster;
 pub(crate) use job::warn_of_unverified;
@@ -114,7 +114,7 @@ pub(crate) struct OneBackup {
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// Snapshot to back up; without @NAME, a new one that is named after the time
-    #[arg(value_name = "VOLUME[@NAME]", add = completion::snapshots(), value_parser = snapshot::new_snapshot)]
+    #[arg(value_name = "VOLUME[@NAME]", add = completion::snapshots(), value_parser = snapshot_name::new_snapshot)]
     backup: Name,
     /// Remote to upload to [default: the only remote]
     #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
@@ -147,7 +147,7 @@ pub(crate) struct ListArgs {
 }
 
 fn backup_name(text: &str) -> Result<Name, String> {
-    snapshot::existing(text).map_err(|_| format!("invalid backup name {text:?}; expected VOLUME@NAME"))
+    snapshot_name::existing(text).map_err(|_| format!("invalid backup name {text:?}; expected VOLUME@NAME"))
 }
 
 /// Runs a `storctl backup` subcommand that needs a cluster.

@@ -1,15 +1,17 @@
 //! `storctl backup restore`: as a new volume, or into an existing one.
 
 use clap::{ArgGroup, Args};
-use stor_api::objects::RestoreSpec;
 use stor_api::{calls, size};
+use stor_api::objects::RestoreSpec;
 
-use super::{OneBackup, job, print_started, render, select_remote};
-use crate::commands::{completion, snapshot, volume};
+use crate::parse;
+use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::parse;
+use crate::wait::snapshot::warn_of_copying;
+use crate::wait::volume::wait_until_created;
+use super::{OneBackup, job, print_started, render, select_remote};
 
 /// Arguments of `storctl backup restore`.
 #[derive(Debug, Args)]
@@ -82,7 +84,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
         // The job may have taken longer than --timeout.
         let mut context = context.clone();
         context.deadline = std::time::Instant::now() + context.timeout;
-        volume::wait_until_created(&context, &spec.name).await
+        wait_until_created(&context, &spec.name).await
     })
     .await?;
     context.out.created(existing, &volume, |volume| {
@@ -100,7 +102,7 @@ async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result
     let options = location.options(&remote);
     let command = format!("storctl backup restore {backup} --into {volume} {options}");
     request.confirm_plan(&warning, &command).await?;
-    snapshot::warn_of_copying(context, &[volume]).await?;
+    warn_of_copying(context, &[volume]).await?;
     let job = request.send().await?;
     if context.no_wait {
         return print_started(context, &job, None);

@@ -6,12 +6,12 @@ use stor_api::client::Client;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
 
+use crate::parse;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
-use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::volume::{wait_until_attached, wait_until_detached};
 
 /// Arguments of `volume attach`.
 #[derive(Debug, Args)]
@@ -116,65 +116,6 @@ async fn wait_or_detach(context: &Context, name: &str, node: &str) -> Result<Att
         Err(_) => failure.help(format!(
             "fix the cause, or cancel with `storctl volume detach {name} --node {node}`"
         )),
-    })
-}
-
-/// Waits until an attachment serves I/O.
-pub(crate) async fn wait_until_attached(
-    context: &Context,
-    name: &str,
-    node: &str,
-) -> Result<Attachment, Failure> {
-    let operation = format!("attach of volume {name} on node {node}");
-    wait::until(context, &operation, || {
-        poll_attachment(&context.client, name, node)
-    })
-    .await
-}
-
-async fn poll_attachment(client: &Client, name: &str, node: &str) -> Result<PollResult<Attachment>, Failure> {
-    let volume = client.volume(name).await?;
-    let Some(attachment) = volume.attachments.into_iter().find(|a| a.node == node) else {
-        return Err(Failure::new(
-            Exit::Conflict,
-            format!("volume {name} is no longer attached on node {node}"),
-        )
-        .detail("another request detached the volume or attached it on another node")
-        .help(format!(
-            "check its attachments with `storctl volume describe {name}`"
-        )));
-    };
-    let pending = |status: &str| {
-        let status = if attachment.reason.is_empty() {
-            status.to_owned()
-        } else {
-            format!("{status}: {}", attachment.reason)
-        };
-        PollResult::Pending(status, None)
-    };
-    Ok(match attachment.state {
-        AttachmentState::Attached if attachment.device.is_empty() && attachment.nbd_uri.is_empty() => {
-            pending("creating the device")
-        }
-        AttachmentState::Attached => PollResult::Done(attachment),
-        AttachmentState::Failed => {
-            return Err(
-                Failure::failed(format!("cannot attach volume {name} on node {node}"))
-                    .detail(attachment.reason)
-                    .help(format!(
-                        "check the node's transports with `storctl node describe {node}`, or cancel with \
-                     `storctl volume detach {name}`"
-                    )),
-            );
-        }
-        // The engine has reported what it is waiting for.
-        AttachmentState::Attaching if !attachment.reason.is_empty() => {
-            PollResult::Pending(attachment.reason.clone(), None)
-        }
-        AttachmentState::Attaching => pending("starting the engine"),
-        AttachmentState::Suspended => pending("I/O is suspended"),
-        AttachmentState::Detaching => pending("being detached"),
-        AttachmentState::Unknown => pending("the node is offline"),
     })
 }
 
@@ -291,18 +232,3 @@ async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// Waits until the volume is detached from `node`.
-pub(crate) async fn wait_until_detached(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
-    let operation = format!("detach of volume {name} from node {node}");
-    wait::until(context, &operation, || async {
-        let volume = context.client.volume(name).await?;
-        Ok(match volume.attachments.iter().find(|a| a.node == node) {
-            None => PollResult::Done(()),
-            Some(a) if a.reason.is_empty() => {
-                PollResult::Pending("draining I/O and stopping the engine".to_owned(), None)
-            }
-            Some(a) => PollResult::Pending(a.reason.clone(), None),
-        })
-    })
-    .await
-}

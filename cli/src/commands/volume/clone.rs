@@ -1,17 +1,16 @@
 //! `storctl volume create --from-volume`: clones a volume. The controller completes the clone even if the
 //! client stops waiting.
 
+use stor_api::{calls, name};
 use stor_api::client::Error;
 use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
-use stor_api::{calls, name};
 
-use super::created_from_message;
-use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::Existing;
 use crate::output::{Done, note};
-use crate::wait::{self, PollResult};
+use crate::wait::{PollResult, self};
+use crate::wait::snapshot::{creation_progress, warn_of_copying};
 
 pub(super) async fn clone(
     context: &Context,
@@ -23,7 +22,7 @@ pub(super) async fn clone(
         .prepare(calls::clone_volume(source, &spec.clone().into()))
         .await?;
     if existing.is_none() {
-        snapshot::warn_of_copying(context, &[source]).await?;
+        warn_of_copying(context, &[source]).await?;
     }
     request.send().await?;
     if context.no_wait {
@@ -61,7 +60,7 @@ async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollRe
             Err(Failure::failed(format!("cannot create volume {new} from {source}")).detail(snapshot.reason))
         }
         Ok(snapshot) if snapshot.state == SnapshotState::Creating => {
-            let (status, percent) = snapshot::creation_progress(&snapshot);
+            let (status, percent) = creation_progress(&snapshot);
             Ok(PollResult::Pending(
                 format!("the snapshot of {source} is {status}"),
                 percent,
@@ -97,4 +96,15 @@ async fn poll_volume(context: &Context, name: &str) -> Result<Option<PollResult<
         Err(Error::NotFound { .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Formats the result message for a volume created from a snapshot, a backup or another volume.
+pub(crate) fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
+    let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
+    let (name, size) = (&volume.name, size::format(volume.size_bytes));
+    let outcome = if done { "created" } else { "is being created" };
+    format!(
+        "volume {name} {outcome} from {source}: {size} on {}\n",
+        nodes.join(", ")
+    )
 }

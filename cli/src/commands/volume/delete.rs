@@ -1,16 +1,16 @@
 //! `storctl volume delete`.
 
+use stor_api::{calls, size};
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{Tombstone, TombstoneState, Volume};
-use stor_api::{calls, size};
 
-use super::attach::fencing_warning;
-use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::table::{Column, Table};
 use crate::output::{Done, width};
-use crate::wait::{self, PollResult};
+use crate::output::table::{Column, Table};
+use crate::snapshot_name::Name;
+use crate::wait::{PollResult, self};
+use super::attach::fencing_warning;
 
 pub(super) async fn delete(
     context: &Context,
@@ -49,9 +49,9 @@ pub(super) async fn delete(
             &format!("volume {name} is being deleted"),
         );
     }
-    wait_until_deleted(context, name).await?;
+    wait::volume::wait_until_deleted(context, name).await?;
     for snapshot in &to_delete {
-        snapshot::wait_until_deleted(context, snapshot).await?;
+        wait::snapshot::wait_until_deleted(context, snapshot).await?;
     }
     context.out.done(
         &Done::new("volume", name, "deleted"),
@@ -72,14 +72,14 @@ pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(),
     )
 }
 
-async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<snapshot::Name>, Failure> {
+async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<Name>, Failure> {
     let filter = Filter {
         node: None,
         volume: Some(name.to_owned()),
         tenant: None,
     };
     let found = context.client.snapshots(&filter).await?;
-    let names = found.into_iter().map(|snapshot| snapshot::Name {
+    let names = found.into_iter().map(|snapshot| Name {
         volume: snapshot.volume,
         name: snapshot.name,
     });
@@ -112,33 +112,6 @@ fn confirm_deletion(
         &question,
         &format!("storctl volume delete {name}{snapshots}{force}"),
     )
-}
-
-/// Waits until the deletion of a volume is complete.
-pub(crate) async fn wait_until_deleted(context: &Context, name: &str) -> Result<(), Failure> {
-    let result = wait::until(context, &format!("deletion of volume {name}"), || async {
-        match context.client.volume(name).await {
-            Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
-            Err(error) => Err(error.into()),
-            Ok(volume) => Ok(PollResult::Pending(deletion_progress(&volume), None)),
-        }
-    })
-    .await;
-    result.map_err(|failure: Failure| match failure.exit {
-        Exit::TimedOut => failure.help(format!(
-            "the deletion continues when the nodes are available; to finish without them and list the \
-             replicas left behind, run `storctl volume delete {name} --force`"
-        )),
-        _ => failure,
-    })
-}
-
-fn deletion_progress(volume: &Volume) -> String {
-    if !volume.reason.is_empty() {
-        return volume.reason.clone();
-    }
-    let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
-    format!("removing replicas on {}", nodes.join(", "))
 }
 
 /// Finishes a forced deletion, after the volume has been removed from the catalogue. Waits for the online

@@ -5,7 +5,8 @@ use stor_api::client::{Client, Error};
 use stor_api::objects::{ChecksumState, Checksums, Limits, ReplicaCountChange, VolumeChange, VolumeDetails};
 use stor_api::{calls, size};
 
-use super::{replica_count, volume_and_replicas};
+use super::render::volume_and_replicas;
+use super::replica_count;
 use crate::ceiling::{MIN_PLAUSIBLE_BANDWIDTH, limits};
 use crate::commands::completion;
 use crate::context::Context;

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, VolumeId};
 
 use crate::db::{statements, words};
-use primary::*;
-use secondary::*;
+use primary::describe_mode;
+use secondary::still_detaching;
 
 statements! {
     pub(crate) DELETE_ATTACHMENT = "DELETE FROM attachments WHERE volume = ?";

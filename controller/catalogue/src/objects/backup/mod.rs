@@ -22,8 +22,8 @@ use uuid::Uuid;
 
 use crate::db::{Loading, Result, json, query, statements, uuid};
 pub use commands::*;
-use job::*;
-use request::*;
+use job::ASSIGN_BACKUP_JOB;
+use request::subjects;
 
 statements! {
     BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \

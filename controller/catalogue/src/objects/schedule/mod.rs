@@ -24,7 +24,7 @@ use crate::objects::snapshot::{SnapshotFilter, snapshots};
 use crate::objects::volume::{self, Volume};
 pub(crate) use checks::*;
 pub use commands::*;
-use life_cycle::*;
+use life_cycle::{group_too_large, object, wrong_state};
 
 /// Maximum number of schedules. The leader examines all of them every second.
 pub const MAX_SCHEDULES: usize = 256;

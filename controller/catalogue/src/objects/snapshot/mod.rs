@@ -43,8 +43,8 @@ pub use check::*;
 pub use commands::*;
 pub(crate) use life_cycle::*;
 pub use query::*;
-use replica::*;
-use restore::*;
+use replica::INSERT_SNAPSHOT_REPLICA;
+use restore::{PlannedReplica, is_ready_at};
 
 /// Maximum number of volumes in a snapshot group. All of them pause writes until the last one has paused.
 pub const MAX_GROUP_SIZE: usize = 64;

@@ -18,7 +18,7 @@ use stor_replication::ids::{Epoch, VolumeId};
 use crate::db::{Loading, Result, json, malformed, query, statements};
 use crate::objects::attachment::Attachment;
 use crate::objects::volume::{self, Volume};
-use life_cycle::*;
+use life_cycle::refusal;
 
 statements! {
     TARGETS = "SELECT target FROM targets ORDER BY name";

@@ -27,7 +27,7 @@ use crate::objects::scrub::{self, Scrub};
 use crate::outcome::{Kind, Object};
 pub use commands::*;
 pub(crate) use delete::*;
-use format::*;
+use format::difference;
 pub(crate) use guards::*;
 pub use query::*;
 pub use resize::*;

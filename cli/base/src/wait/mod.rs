@@ -12,6 +12,9 @@ use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::output::{Format, note};
 
+pub(crate) mod snapshot;
+pub(crate) mod volume;
+
 /// Initial poll interval, which grows up to [`MAX_POLL_INTERVAL`]. It is short because a create or attach
 /// takes only tens of milliseconds.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);

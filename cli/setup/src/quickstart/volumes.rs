@@ -11,7 +11,7 @@ use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, V
 use super::POLL_INTERVAL;
 use super::cluster::Cluster;
 use super::topology::{CLIENT, POOL};
-use crate::commands::volume::{wait_until_attached, wait_until_created, wait_until_detached};
+use crate::wait::volume::{wait_until_attached, wait_until_created, wait_until_detached};
 use crate::error::Failure;
 use crate::output::note;
 

@@ -12,7 +12,7 @@ use stor_api::size;
 use super::cluster::Cluster;
 use super::topology::CLIENT;
 use super::volumes::{self, SIZE};
-use crate::commands::volume::{
+use crate::wait::volume::{
     wait_until_attached, wait_until_created, wait_until_deleted, wait_until_detached,
 };
 use crate::error::{Exit, Failure};

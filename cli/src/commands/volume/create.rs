@@ -1,0 +1,179 @@
+//! `storctl volume create`.
+
+use std::path::PathBuf;
+
+use stor_api::{calls, size};
+use stor_api::objects::{Checksums, RestoreSpec, VolumeState};
+use stor_encryption::DataKey;
+
+use crate::commands::completion;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::existing::{Existing, IfExists};
+use crate::key_file::KeyFile;
+use crate::parse::{VolumeSize, self};
+use crate::snapshot_name::{Name, self};
+use crate::wait::snapshot::warn_of_copying;
+use crate::wait::volume::wait_until_created;
+use super::clone::{created_from_message, self};
+use super::placement::PlacementArgs;
+
+/// Arguments of `volume create`.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct CreateArgs {
+    /// Volume name
+    #[arg(value_parser = parse::volume_name)]
+    name: String,
+    /// Size, such as 10Gi, 500Mi or 1T; from 1Mi to 64Ti, rounded up to a multiple of 4096 bytes [default:
+    /// the size of the source snapshot or volume]
+    #[arg(value_parser = parse::volume_size, allow_negative_numbers = true,
+        required_unless_present_any = ["size_flag", "from_snapshot", "from_volume"])]
+    size: Option<VolumeSize>,
+    /// The size, as an option
+    #[arg(long = "size", value_name = "SIZE", value_parser = parse::volume_size, conflicts_with = "size")]
+    size_flag: Option<VolumeSize>,
+    /// Create the volume from a snapshot, on the nodes that hold the snapshot; instant where the pool can
+    /// share blocks
+    #[arg(long, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing,
+        conflicts_with_all = ["from_volume", "near"])]
+    from_snapshot: Option<Name>,
+    /// Create the volume as a clone of another volume's current contents
+    #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
+        conflicts_with = "near")]
+    from_volume: Option<String>,
+    #[command(flatten)]
+    placement: PlacementArgs,
+    /// Logical sector size: 512 for disk images and file systems made on ordinary disks, or 4096 [default: from the
+    /// class, otherwise 4096]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse_sector, conflicts_with_all = ["from_snapshot", "from_volume"])]
+    sector_size: Option<u32>,
+    /// Check every read against checksums, and repair damage [default: from the class, otherwise on]
+    #[arg(long, value_name = "on|off", conflicts_with_all = ["from_snapshot", "from_volume"])]
+    checksums: Option<Checksums>,
+    /// Encrypt the volume on the nodes that use it; a clone is encrypted if its source is
+    #[arg(long, requires = "key_file", conflicts_with_all = ["from_snapshot", "from_volume"])]
+    encrypt: bool,
+    /// With --encrypt: file with the passphrase or key. It is not sent to the cluster, and the data is lost
+    /// without it
+    #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = clap::ValueHint::FilePath,
+        conflicts_with_all = ["from_snapshot", "from_volume"])]
+    key_file: Option<PathBuf>,
+    /// Tenant that owns the volume [default: the tenant of your token, if any]
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
+    tenant: Option<String>,
+    #[command(flatten)]
+    if_exists: IfExists,
+}
+
+/// Creates the volume `name` from a snapshot, with the settings of the snapshot's volume.
+pub(crate) async fn restore_snapshot(
+    context: &Context,
+    from: Name,
+    name: String,
+    if_exists: IfExists,
+) -> Result<(), Failure> {
+    let from_snapshot = Some(from);
+    restore(
+        context,
+        CreateArgs {
+            name,
+            from_snapshot,
+            if_exists,
+            ..CreateArgs::default()
+        },
+    )
+    .await
+}
+
+/// Creates the volume `name` from the current contents of `source`, with its settings.
+pub(super) async fn clone_volume(context: &Context, source: String, name: String, if_exists: IfExists) -> Result<(), Failure> {
+    let from_volume = Some(source);
+    restore(context, CreateArgs { name, from_volume, if_exists, ..CreateArgs::default() }).await
+}
+
+/// Applies `--if-exists` to the name of a new volume.
+pub(crate) async fn check_existing(
+    context: &Context,
+    name: &str,
+    if_exists: IfExists,
+) -> Result<Option<Existing>, Failure> {
+    let lookup = context.client.volume(name).await;
+    if_exists.check_lookup(&format!("volume {name}"), lookup, |volume| Some(&volume.created))
+}
+
+/// Creates a volume from a snapshot, or as a clone of another volume.
+async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let existing = check_existing(context, &args.name, args.if_exists).await?;
+    let spec = RestoreSpec {
+        name: args.name,
+        size_bytes: args.size.map(|size| size.bytes),
+        class: args.placement.class,
+        replicas: args.placement.replicas,
+        pool: args.placement.pool,
+        tags: args.placement.tag,
+        spread: args.placement.spread,
+        together: args.placement.together,
+        min_in_sync: args.placement.min_in_sync,
+    };
+    let from = match (args.from_snapshot, args.from_volume) {
+        (Some(from), _) => from,
+        (None, Some(volume)) => return clone::clone(context, &volume, &spec, existing).await,
+        (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
+    };
+    let request = context
+        .prepare(calls::restore(&from.volume, &from.name, &spec.clone().into()))
+        .await?;
+    if existing.is_none() {
+        warn_of_copying(context, &[from.volume.as_str()]).await?;
+    }
+    let mut volume = request.send().await?;
+    if !context.no_wait {
+        volume = wait_until_created(context, &spec.name).await?;
+        clone::warn_of_loss(context, &spec.name).await;
+    }
+    context.out.created(existing, &volume, |volume| {
+        created_from_message(volume, &from.to_string(), !context.no_wait)
+    })
+}
+
+pub(super) async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
+    args.size = args.size.or(args.size_flag);
+    let requested = match args.size {
+        Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
+        _ => return restore(context, args).await,
+    };
+    let mut spec = args.placement.request(args.name, requested.bytes, args.tenant)?;
+    spec.sector_size = args.sector_size;
+    spec.checksums = args.checksums;
+    let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
+    if let Some(key_file) = &key_file {
+        spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+    }
+    if let Some(requested) = requested.rounded_from {
+        context.out.remark(&format!(
+            "size rounded up from {requested} to {} bytes, a multiple of {}",
+            spec.size_bytes,
+            size::BLOCK
+        ));
+    }
+    let existing = check_existing(context, &spec.name, args.if_exists).await?;
+    let mut volume = context.send(calls::create_volume(&spec)).await?;
+    if let Some(key_file) = key_file.filter(|_| volume.wrapped_key != spec.wrapped_key) {
+        let existing = format!("the existing volume {}", spec.name);
+        let opened = key_file.open(&existing, volume.wrapped_key.as_deref());
+        opened.map_err(|failure| Failure::new(Exit::Conflict, failure.title).help("choose another name"))?;
+    }
+    if !context.no_wait {
+        volume.volume = wait_until_created(context, &spec.name).await?;
+    }
+    context.out.created(existing, &volume, |volume| {
+        let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
+        let (name, size) = (&volume.name, size::format(volume.size_bytes));
+        let state = if volume.state == VolumeState::Creating {
+            "is being created"
+        } else {
+            "created"
+        };
+        format!("volume {name} {state}: {size} on {}\n", nodes.join(", "))
+    })
+}
