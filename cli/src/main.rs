@@ -7,25 +7,15 @@
 use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
+use storctl_base::{
+    connection, context, duration, error, existing, global_options, key_file, output, parse, snapshot_name,
+    wait, watch,
+};
+use storctl_setup::{quickstart, setup};
 
 mod args;
-mod batch;
 mod ceiling;
-mod change;
 mod commands;
-mod connection;
-mod context;
-mod duration;
-mod error;
-mod existing;
-mod global_options;
-mod key_file;
-mod output;
-mod parse;
-mod quickstart;
-mod setup;
-mod wait;
-mod watch;
 
 use args::{Cli, ClusterNoun, Invocation, Noun};
 use commands::status::check;

@@ -13,7 +13,7 @@ impl Context {
     ///
     /// With one target, the output is that of `command`. With several, JSON and YAML output is one document,
     /// `{"items": […]}`, with the results of the targets that succeeded.
-    pub(crate) async fn for_each<T>(
+    pub async fn for_each<T>(
         &self,
         targets: &[T],
         command: impl AsyncFn(&Self, &T) -> Result<(), Failure>,
@@ -25,7 +25,7 @@ impl Context {
     }
 
     /// Like [`Self::for_each`], but JSON and YAML output is a list even for one target.
-    pub(crate) async fn for_all<T>(
+    pub async fn for_all<T>(
         &self,
         targets: &[T],
         command: impl AsyncFn(&Self, &T) -> Result<(), Failure>,

@@ -13,19 +13,19 @@ use crate::output::confirm;
 
 /// A change that may be sent, because the command is not a dry run.
 #[must_use = "a change does nothing until it is sent"]
-pub(crate) struct Change<'a, R> {
+pub struct Change<'a, R> {
     context: &'a Context,
     call: Call<R>,
 }
 
 impl Context {
     /// Sends a change, or ends a dry run with its plan.
-    pub(crate) async fn send<R: Clone>(&self, call: Call<R>) -> Result<R, Failure> {
+    pub async fn send<R: Clone>(&self, call: Call<R>) -> Result<R, Failure> {
         self.prepare(call).await?.send().await
     }
 
     /// Like [`Self::send`], for a command that has to ask or to look something up before it sends the change.
-    pub(crate) async fn prepare<R: Clone>(&self, call: Call<R>) -> Result<Change<'_, R>, Failure> {
+    pub async fn prepare<R: Clone>(&self, call: Call<R>) -> Result<Change<'_, R>, Failure> {
         if self.dry_run {
             self.preview(vec![call.clone().dry_run()]).await?;
         }
@@ -34,7 +34,7 @@ impl Context {
 
     /// Sends changes in order, and returns the last response. Several are checked first, so that a refusal changes
     /// nothing.
-    pub(crate) async fn send_all<R: Clone>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
+    pub async fn send_all<R: Clone>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
         if self.dry_run || calls.len() > 1 {
             let dry_runs = calls.iter().map(|call| call.clone().dry_run());
             self.end_dry_run(&self.plan_of(dry_runs.collect()).await?)?;
@@ -47,7 +47,7 @@ impl Context {
     }
 
     /// Ends a dry run with the plan of changes that the command sends later, one by one.
-    pub(crate) async fn preview(&self, dry_runs: Vec<Call<Plan>>) -> Result<(), Failure> {
+    pub async fn preview(&self, dry_runs: Vec<Call<Plan>>) -> Result<(), Failure> {
         if self.dry_run {
             self.end_dry_run(&self.plan_of(dry_runs).await?)?;
         }
@@ -55,13 +55,13 @@ impl Context {
     }
 
     /// Ends a dry run with steps that the controller does not plan.
-    pub(crate) fn preview_steps(&self, steps: Vec<String>) -> Result<(), Failure> {
+    pub fn preview_steps(&self, steps: Vec<String>) -> Result<(), Failure> {
         let placement = Vec::new();
         self.end_dry_run(&Plan { steps, placement })
     }
 
     /// Asks whether to go on, unless `--yes` was given. `command` is what a script must run with that flag.
-    pub(crate) fn confirm(&self, question: &str, command: &str) -> Result<(), Failure> {
+    pub fn confirm(&self, question: &str, command: &str) -> Result<(), Failure> {
         if self.yes {
             Ok(())
         } else {
@@ -70,7 +70,7 @@ impl Context {
     }
 
     /// Whether the user will be asked, so that the facts for a question are needed.
-    pub(crate) fn asks(&self) -> bool {
+    pub fn asks(&self) -> bool {
         !self.yes && !self.dry_run
     }
 
@@ -95,12 +95,12 @@ impl Context {
 
 impl<R: Clone> Change<'_, R> {
     /// What the change would do now.
-    pub(crate) async fn plan(&self) -> Result<Plan, Failure> {
+    pub async fn plan(&self) -> Result<Plan, Failure> {
         Ok(self.context.client.send(self.call.clone().dry_run()).await?)
     }
 
     /// Like [`Context::confirm`], with the steps of the plan and a `warning` as the question.
-    pub(crate) async fn confirm_plan(&self, warning: &str, command: &str) -> Result<(), Failure> {
+    pub async fn confirm_plan(&self, warning: &str, command: &str) -> Result<(), Failure> {
         if !self.context.asks() {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl<R: Clone> Change<'_, R> {
         confirm(&(String::from_iter(lines) + warning), command)
     }
 
-    pub(crate) async fn send(self) -> Result<R, Failure> {
+    pub async fn send(self) -> Result<R, Failure> {
         Ok(self.context.client.send(self.call).await?)
     }
 }

@@ -11,29 +11,29 @@ use crate::global_options::Global;
 use crate::output::Output;
 
 /// Maximum duration of one API call, independent of how long the command waits for the operation to complete.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The API client, output settings and global options that every command receives.
 #[derive(Clone, Debug)]
-pub(crate) struct Context {
-    pub(crate) client: Client,
-    pub(crate) out: Output,
+pub struct Context {
+    pub client: Client,
+    pub out: Output,
     /// The file that holds the API token, if one is used.
-    pub(crate) token_file: Option<PathBuf>,
-    pub(crate) deadline: Instant,
-    pub(crate) timeout: Duration,
-    pub(crate) dry_run: bool,
-    pub(crate) yes: bool,
-    pub(crate) no_wait: bool,
+    pub token_file: Option<PathBuf>,
+    pub deadline: Instant,
+    pub timeout: Duration,
+    pub dry_run: bool,
+    pub yes: bool,
+    pub no_wait: bool,
 }
 
 impl Context {
-    pub(crate) fn new(global: &Global, out: Output) -> Result<Self, Failure> {
+    pub fn new(global: &Global, out: Output) -> Result<Self, Failure> {
         Self::connect(global, out, Connection::resolve(&global.connection)?)
     }
 
     /// Like [`Self::new`], for a command that selects the cluster itself.
-    pub(crate) fn connect(global: &Global, out: Output, connection: Connection) -> Result<Self, Failure> {
+    pub fn connect(global: &Global, out: Output, connection: Connection) -> Result<Self, Failure> {
         Ok(Self {
             client: connection.client(global.timeout.min(CALL_TIMEOUT))?,
             token_file: connection.cluster.token_file,

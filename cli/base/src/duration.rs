@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Formats a duration as milliseconds or seconds.
-pub(crate) fn seconds(time: Duration) -> String {
+pub fn seconds(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{} ms", time.as_millis())
     } else if time.subsec_millis() == 0 {
@@ -14,7 +14,7 @@ pub(crate) fn seconds(time: Duration) -> String {
 }
 
 /// Formats an RFC 3339 timestamp without fractional seconds.
-pub(crate) fn short_time(time: &str) -> String {
+pub fn short_time(time: &str) -> String {
     match time.parse::<jiff::Timestamp>() {
         Ok(time) => time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
         Err(_) => time.to_owned(),
@@ -22,7 +22,7 @@ pub(crate) fn short_time(time: &str) -> String {
 }
 
 /// Formats the age of an RFC 3339 timestamp, as in `3 s ago`.
-pub(crate) fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
+pub fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
     let then = time.parse::<jiff::Timestamp>().ok()?;
     let seconds = now.as_second().saturating_sub(then.as_second());
     Some(match u64::try_from(seconds) {
@@ -32,7 +32,7 @@ pub(crate) fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
 }
 
 /// Formats a number of seconds in one unit, as in `3 h`.
-pub(crate) fn rounded(seconds: u64) -> String {
+pub fn rounded(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds} s"),
         120..=7199 => format!("{} min", seconds / 60),
@@ -42,6 +42,6 @@ pub(crate) fn rounded(seconds: u64) -> String {
 }
 
 /// Formats a timestamp with its age, as in `2026-01-01 00:00:00Z (3 s ago)`.
-pub(crate) fn ago(time: &str, now: jiff::Timestamp) -> String {
+pub fn ago(time: &str, now: jiff::Timestamp) -> String {
     age(time, now).map_or_else(|| time.to_owned(), |age| format!("{} ({age})", short_time(time)))
 }

@@ -3,12 +3,13 @@
 use stor_api::client::{Error, SetupError, Tried};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::Problem;
+use stor_backup::ErrorKind;
 
 use crate::duration::seconds;
 
 /// The exit statuses. Their values are a stable interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub enum Exit {
     /// A dry run has printed its plan. This ends the command, and is no failure.
     Planned = 0,
     Failed = 1,
@@ -22,24 +23,24 @@ pub(crate) enum Exit {
 
 /// The error of a failed command.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    pub(crate) exit: Exit,
+pub struct Failure {
+    pub exit: Exit,
     /// One-line statement of what failed.
-    pub(crate) title: String,
+    pub title: String,
     /// The cause or further details; may be empty.
-    pub(crate) detail: String,
+    pub detail: String,
     /// The suggested remedy; may be empty.
-    pub(crate) help: String,
+    pub help: String,
     /// For a rejected placement, the decision and reason for each node.
-    pub(crate) placement: Vec<PlacementVerdict>,
+    pub placement: Vec<PlacementVerdict>,
     /// Print nothing, because the reader of the output has closed the pipe.
-    pub(crate) quiet: bool,
+    pub quiet: bool,
     /// The controller's error response, if a controller rejected the request.
-    pub(crate) problem: Option<Box<Problem>>,
+    pub problem: Option<Box<Problem>>,
 }
 
 impl Failure {
-    pub(crate) fn new(exit: Exit, title: impl Into<String>) -> Self {
+    pub fn new(exit: Exit, title: impl Into<String>) -> Self {
         Self {
             exit,
             title: title.into(),
@@ -51,12 +52,12 @@ impl Failure {
         }
     }
 
-    pub(crate) fn failed(title: impl Into<String>) -> Self {
+    pub fn failed(title: impl Into<String>) -> Self {
         Self::new(Exit::Failed, title)
     }
 
     #[must_use]
-    pub(crate) fn detail(self, detail: impl Into<String>) -> Self {
+    pub fn detail(self, detail: impl Into<String>) -> Self {
         Self {
             detail: detail.into(),
             ..self
@@ -64,7 +65,7 @@ impl Failure {
     }
 
     #[must_use]
-    pub(crate) fn help(self, help: impl Into<String>) -> Self {
+    pub fn help(self, help: impl Into<String>) -> Self {
         Self {
             help: help.into(),
             ..self
@@ -73,7 +74,7 @@ impl Failure {
 
     /// Prefixes the title with the operation that was in progress.
     #[must_use]
-    pub(crate) fn with_context(mut self, operation: &str) -> Self {
+    pub fn with_context(mut self, operation: &str) -> Self {
         self.title = format!("{operation}: {}", self.title);
         self
     }
@@ -174,6 +175,18 @@ impl From<SetupError> for Failure {
 }
 
 /// Converts an error from writing the command's output.
+impl From<stor_backup::Error> for Failure {
+    fn from(error: stor_backup::Error) -> Self {
+        let exit = match error.kind() {
+            ErrorKind::Invalid => Exit::Usage,
+            ErrorKind::NotFound | ErrorKind::NoRepository => Exit::NotFound,
+            ErrorKind::Denied | ErrorKind::Passphrase => Exit::Unauthorized,
+            _ => Exit::Failed,
+        };
+        Self::new(exit, error.to_string()).help(error.remedy())
+    }
+}
+
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
         // A broken pipe is normal, as in `storctl volume list | head -1`.

@@ -14,7 +14,7 @@ use crate::output::{Format, Output, note};
 
 /// The `--if-exists` option.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct IfExists {
+pub struct IfExists {
     /// If the name is taken by an object with these settings: keep it unchanged, or fail with status 4
     #[arg(long, value_enum, value_name = "ACTION", default_value = "keep")]
     if_exists: Action,
@@ -29,11 +29,11 @@ enum Action {
 
 /// The statement that an object existed before the command.
 #[derive(Debug)]
-pub(crate) struct Existing(String);
+pub struct Existing(String);
 
 impl IfExists {
     /// Applies the option to an `object` that exists, such as "volume db1".
-    pub(crate) fn check(self, object: &str, created: Option<&str>) -> Result<Existing, Failure> {
+    pub fn check(self, object: &str, created: Option<&str>) -> Result<Existing, Failure> {
         let since = created.map_or_else(String::new, |time| format!(" (since {})", short_time(time)));
         let statement = format!("{object} already exists{since}");
         match self.if_exists {
@@ -45,7 +45,7 @@ impl IfExists {
     }
 
     /// Like [`Self::check`], for the result of a lookup.
-    pub(crate) fn check_lookup<T>(
+    pub fn check_lookup<T>(
         self,
         object: &str,
         lookup: Result<T, Error>,
@@ -58,7 +58,7 @@ impl IfExists {
 }
 
 /// Converts "not found" to `None`.
-pub(crate) fn found<T>(lookup: Result<T, Error>) -> Result<Option<T>, Failure> {
+pub fn found<T>(lookup: Result<T, Error>) -> Result<Option<T>, Failure> {
     match lookup {
         Err(Error::NotFound { .. }) => Ok(None),
         result => Ok(Some(result?)),
@@ -68,7 +68,7 @@ pub(crate) fn found<T>(lookup: Result<T, Error>) -> Result<Option<T>, Failure> {
 impl Output {
     /// Prints the result of a create: `text` if the object is new, and otherwise that it exists. A document has no
     /// field for that, so the statement then goes to standard error.
-    pub(crate) fn created<T: Serialize>(
+    pub fn created<T: Serialize>(
         &self,
         existing: impl IntoIterator<Item = Existing>,
         object: &T,
@@ -88,7 +88,7 @@ impl Output {
 
 /// The name of a snapshot or backup for which none was given: the time in UTC at which the command first needed
 /// one. It has milliseconds, so that two commands in one second do not get the same name.
-pub(crate) fn timestamp_name() -> &'static str {
+pub fn timestamp_name() -> &'static str {
     static NAME: std::sync::LazyLock<String> =
         std::sync::LazyLock::new(|| jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S-%3f").to_string());
     &NAME

@@ -10,10 +10,10 @@ use crate::parse;
 /// The options that select a cluster and the credentials for it.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct ConnectionArgs {
+pub struct ConnectionArgs {
     /// Saved cluster to use instead of the current one
     #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) context: Option<String>,
+    pub context: Option<String>,
     /// Controllers, as HOST:PORT or URL, comma-separated
     #[arg(
         long,
@@ -22,7 +22,7 @@ pub(crate) struct ConnectionArgs {
         value_delimiter = ',',
         hide_env_values = true
     )]
-    pub(crate) url: Vec<String>,
+    pub url: Vec<String>,
     /// File with an API token; - is standard input
     #[arg(
         long,
@@ -31,7 +31,7 @@ pub(crate) struct ConnectionArgs {
         value_name = "FILE",
         hide_env_values = true
     )]
-    pub(crate) token_file: Option<String>,
+    pub token_file: Option<String>,
     /// CA bundle, if the token does not pin the CA
     #[arg(
         long,
@@ -40,15 +40,15 @@ pub(crate) struct ConnectionArgs {
         value_name = "FILE",
         hide_env_values = true
     )]
-    pub(crate) ca_file: Option<String>,
+    pub ca_file: Option<String>,
 }
 
 /// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub struct Global {
     #[command(flatten)]
-    pub(crate) connection: ConnectionArgs,
+    pub connection: ConnectionArgs,
     /// Output format
     #[arg(
         short,
@@ -58,22 +58,22 @@ pub(crate) struct Global {
         default_value = "table",
         value_name = "FORMAT"
     )]
-    pub(crate) output: Format,
+    pub output: Format,
     /// Disable colours, as NO_COLOR does
     #[arg(long, global = true)]
-    pub(crate) no_color: bool,
+    pub no_color: bool,
     /// Time limit for the whole command
     #[arg(long, global = true, value_parser = parse::duration, default_value = "2m", value_name = "TIME")]
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// Show what would be done, and change nothing
     #[arg(long, global = true)]
-    pub(crate) dry_run: bool,
+    pub dry_run: bool,
     /// Do not ask for confirmation
     #[arg(short, long, global = true)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     /// Return once the request is accepted
     #[arg(long, global = true)]
-    pub(crate) no_wait: bool,
+    pub no_wait: bool,
     /// Print help
     #[arg(short, long, global = true, action = clap::ArgAction::HelpShort)]
     help: Option<bool>,

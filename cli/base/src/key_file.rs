@@ -8,13 +8,13 @@ use crate::error::{Exit, Failure};
 
 /// The passphrase or binary key that a file contained.
 #[derive(Debug)]
-pub(crate) struct KeyFile {
+pub struct KeyFile {
     path: PathBuf,
     passphrase: Passphrase,
 }
 
 impl KeyFile {
-    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+    pub fn read(path: &Path) -> Result<Self, Failure> {
         let passphrase = Passphrase::read(path).map_err(|error| {
             let cause = match error {
                 Error::Read { source, .. } => source.to_string(),
@@ -33,12 +33,12 @@ impl KeyFile {
     }
 
     /// Returns the wrapped form of `key`.
-    pub(crate) fn wrap(&self, key: &DataKey) -> Result<String, Failure> {
+    pub fn wrap(&self, key: &DataKey) -> Result<String, Failure> {
         Ok(key.wrap(&self.passphrase)?)
     }
 
     /// Returns the data key of `object`, such as `volume db1`. A wrong key has the exit status `Unauthorized`.
-    pub(crate) fn open(&self, object: &str, wrapped_key: Option<&str>) -> Result<DataKey, Failure> {
+    pub fn open(&self, object: &str, wrapped_key: Option<&str>) -> Result<DataKey, Failure> {
         let Some(wrapped_key) = wrapped_key else {
             return Err(Failure::new(Exit::Conflict, format!("{object} is not encrypted"))
                 .help("a key file applies only to a volume that was created with --encrypt"));

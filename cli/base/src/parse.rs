@@ -13,7 +13,7 @@ use crate::error::{Exit, Failure};
 const MAX_TIMEOUT: Duration = Duration::from_hours(7 * 24);
 
 /// A timeout such as `30s` or `1m30s`. A bare number is seconds, and 0 is [`MAX_TIMEOUT`].
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Result<Duration, String> {
     match duration::parse(text, duration::SECOND).map_err(|error| error.to_string())? {
         Duration::ZERO => Ok(MAX_TIMEOUT),
         timeout if timeout <= MAX_TIMEOUT => Ok(timeout),
@@ -22,7 +22,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// The age of data, such as `24h`. It needs a unit, because a bare `24` is hardly meant as seconds.
-pub(crate) fn age(text: &str) -> Result<Duration, String> {
+pub fn age(text: &str) -> Result<Duration, String> {
     let seconds = duration::seconds(text).map_err(|error| error.to_string())?;
     if seconds == 0 || !text.contains(char::is_alphabetic) {
         return Err("write a positive duration with a unit, such as 30m, 24h or 7d".to_owned());
@@ -31,7 +31,7 @@ pub(crate) fn age(text: &str) -> Result<Duration, String> {
 }
 
 /// The lifetime of a token in days: `90` or `2w`.
-pub(crate) fn token_days(text: &str) -> Result<u32, String> {
+pub fn token_days(text: &str) -> Result<u32, String> {
     match duration::days(text).map_err(|error| error.to_string())? {
         days @ 1..=3650 => Ok(days),
         _ => Err(format!("{text:?} is not between 1 and 3650 days")),
@@ -40,14 +40,14 @@ pub(crate) fn token_days(text: &str) -> Result<u32, String> {
 
 /// A validated volume size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct VolumeSize {
-    pub(crate) bytes: u64,
+pub struct VolumeSize {
+    pub bytes: u64,
     /// The requested size, if it was not a multiple of the block size.
-    pub(crate) rounded_from: Option<u64>,
+    pub rounded_from: Option<u64>,
 }
 
 /// Parses a volume size and rounds it up in the same way as the controller.
-pub(crate) fn volume_size(text: &str) -> Result<VolumeSize, String> {
+pub fn volume_size(text: &str) -> Result<VolumeSize, String> {
     let requested = size::parse(text).map_err(|e| e.to_string())?;
     let bytes = size::check_volume(requested).map_err(|e| e.to_string())?;
     Ok(VolumeSize {
@@ -58,33 +58,33 @@ pub(crate) fn volume_size(text: &str) -> Result<VolumeSize, String> {
 
 /// The properties in one argument: `zone=a` or `zone=a,rack=r1`.
 #[derive(Clone, Debug)]
-pub(crate) struct PropertyList(Vec<(String, String)>);
+pub struct PropertyList(Vec<(String, String)>);
 
 /// Parses a [`PropertyList`].
-pub(crate) fn property(text: &str) -> Result<PropertyList, InvalidValue> {
+pub fn property(text: &str) -> Result<PropertyList, InvalidValue> {
     property::parse_list(text).map(PropertyList)
 }
 
 /// The properties of all arguments, by key.
-pub(crate) fn properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, String>, Failure> {
+pub fn properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, String>, Failure> {
     property::to_map(lists.into_iter().flat_map(|list| list.0))
         .map_err(|error| Failure::new(Exit::Usage, format!("the property {error}")))
 }
 
 /// The change that a pair of flags such as `--freeze` and `--no-freeze` requests.
-pub(crate) fn toggle(on: bool, off: bool) -> Option<bool> {
+pub fn toggle(on: bool, off: bool) -> Option<bool> {
     (on || off).then_some(on)
 }
 
 /// A tag, trimmed.
-pub(crate) fn tag(text: &str) -> Result<String, String> {
+pub fn tag(text: &str) -> Result<String, String> {
     let tag = text.trim().to_owned();
     name::check_tags(std::slice::from_ref(&tag)).map_err(|e| e.to_string())?;
     Ok(tag)
 }
 
 /// Parses an overprovisioning factor: the maximum ratio of provisioned size to pool capacity.
-pub(crate) fn overprovision(text: &str) -> Result<f64, String> {
+pub fn overprovision(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(factor) if (1.0..=1000.0).contains(&factor) => Ok(factor),
         _ => Err(format!(
@@ -95,7 +95,7 @@ pub(crate) fn overprovision(text: &str) -> Result<f64, String> {
 
 /// Parses the name of an existing object. Any non-empty name is accepted; an empty name would request the
 /// list instead.
-pub(crate) fn existing(text: &str) -> Result<String, String> {
+pub fn existing(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Err("the name must not be empty".to_owned());
     }
@@ -103,7 +103,7 @@ pub(crate) fn existing(text: &str) -> Result<String, String> {
 }
 
 /// Parses the key of a node property.
-pub(crate) fn property_key(text: &str) -> Result<String, String> {
+pub fn property_key(text: &str) -> Result<String, String> {
     let text = text.trim();
     name::check_property_key(text).map_err(|e| e.to_string())?;
     Ok(text.to_owned())
@@ -112,7 +112,7 @@ pub(crate) fn property_key(text: &str) -> Result<String, String> {
 macro_rules! new_name {
     ($(#[$doc:meta])* $function:ident, $kind:expr) => {
         $(#[$doc])*
-        pub(crate) fn $function(text: &str) -> Result<String, String> {
+        pub fn $function(text: &str) -> Result<String, String> {
             name::check($kind, text).map_err(|e| e.to_string())?;
             Ok(text.to_owned())
         }

@@ -6,9 +6,9 @@ use crate::existing::timestamp_name;
 
 /// A snapshot reference in the form `VOLUME@NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
-    pub(crate) volume: String,
-    pub(crate) name: String,
+pub struct Name {
+    pub volume: String,
+    pub name: String,
 }
 
 impl std::fmt::Display for Name {
@@ -18,7 +18,7 @@ impl std::fmt::Display for Name {
 }
 
 /// Parses a reference to an existing snapshot.
-pub(crate) fn existing(text: &str) -> Result<Name, String> {
+pub fn existing(text: &str) -> Result<Name, String> {
     match text.split_once('@') {
         Some((volume, name)) if !volume.is_empty() && !name.is_empty() => Ok(Name {
             volume: volume.to_owned(),
@@ -29,7 +29,7 @@ pub(crate) fn existing(text: &str) -> Result<Name, String> {
 }
 
 /// Parses the name of a snapshot that may not exist yet. Without `@NAME`, it is named after the time.
-pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
+pub fn new_snapshot(text: &str) -> Result<Name, String> {
     let snapshot = if text.is_empty() || text.contains('@') {
         existing(text)?
     } else {

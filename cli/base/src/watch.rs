@@ -13,22 +13,22 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 /// The id of the flag.
-pub(crate) const FLAG: &str = "watch";
+pub const FLAG: &str = "watch";
 
 /// Adds the flag to a command.
-pub(crate) fn add_option(command: Command) -> Command {
+pub fn add_option(command: Command) -> Command {
     let help = "Refresh the output every 2 seconds until Ctrl-C";
     let flag = Arg::new(FLAG).long(FLAG).short('w').action(ArgAction::SetTrue);
     command.arg(flag.help(help).help_heading("Options"))
 }
 
 /// Whether each result replaces the previous one on the screen.
-pub(crate) fn redraws(context: &Context) -> bool {
+pub fn redraws(context: &Context) -> bool {
     std::io::stdout().is_terminal() && context.out.format == Format::Table
 }
 
 /// Runs `command` until it fails. It keeps running while the cluster is unreachable, and says so.
-pub(crate) async fn run(
+pub async fn run(
     context: &Context,
     command: impl AsyncFn(&Context) -> Result<(), Failure>,
 ) -> Result<(), Failure> {

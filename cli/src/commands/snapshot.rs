@@ -1,20 +1,25 @@
 //! The `storctl snapshot` commands.
 
 use clap::Subcommand;
-use stor_api::{calls, size};
 use stor_api::client::Filter;
-use stor_api::objects::{Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec, SnapshotState, SnapshotsRequest, Volume};
+use stor_api::objects::{
+    Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec, SnapshotState,
+    SnapshotsRequest, Volume,
+};
+use stor_api::{calls, size};
 
-use crate::parse;
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{IfExists, found};
-use crate::output::{Done, width};
 use crate::output::table::{Column, Fields, Table};
-use crate::snapshot_name::{Name, self};
-use crate::wait::snapshot::{creation_progress, percent, wait_until_deleted, wait_until_ready, warn_of_copying};
+use crate::output::{Done, width};
+use crate::parse;
+use crate::snapshot_name::{self, Name};
+use crate::wait::snapshot::{
+    creation_progress, percent, wait_until_deleted, wait_until_ready, warn_of_copying,
+};
 use crate::wait::volume::wait_until_created;
 
 /// Subcommands of `storctl snapshot`.

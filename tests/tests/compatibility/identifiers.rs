@@ -43,7 +43,7 @@ fn no_other_variable_is_removed() -> anyhow::Result<()> {
             "satellite",
             "csi-bridge",
             "libs",
-            "cli/src/connection",
+            "cli/base/src/connection",
         ],
     )
 }

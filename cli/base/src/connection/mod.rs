@@ -3,7 +3,7 @@
 //! A URL in a flag or variable bypasses the current context, so that a saved token is never sent to another
 //! address. With neither a URL nor a context, `storctl` uses the controller on this machine.
 
-pub(crate) mod saved;
+pub mod saved;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,16 +21,16 @@ const TOKEN_VARIABLE: &str = "STOR_TOKEN";
 
 /// Where to connect, and with which credentials.
 #[derive(Debug)]
-pub(crate) struct Connection {
-    pub(crate) cluster: Cluster,
+pub struct Connection {
+    pub cluster: Cluster,
     /// A token that is not in a file.
-    pub(crate) token: Option<AccessToken>,
+    pub token: Option<AccessToken>,
 }
 
 impl Connection {
     /// The settings in flags and variables alone. Empty values are ignored, because an `env` file sets the
     /// variables that its cluster does not need to empty strings.
-    pub(crate) fn from_args(args: &ConnectionArgs) -> Result<Self, Failure> {
+    pub fn from_args(args: &ConnectionArgs) -> Result<Self, Failure> {
         let path = |given: &Option<String>| given.as_ref().filter(|path| !path.is_empty()).map(PathBuf::from);
         let mut cluster = Cluster {
             url: args
@@ -64,7 +64,7 @@ impl Connection {
     }
 
     /// The settings in flags and variables, completed by the saved context.
-    pub(crate) fn resolve(args: &ConnectionArgs) -> Result<Self, Failure> {
+    pub fn resolve(args: &ConnectionArgs) -> Result<Self, Failure> {
         let mut connection = Self::from_args(args)?;
         let cluster = &mut connection.cluster;
         if !cluster.url.is_empty() {
@@ -93,7 +93,7 @@ impl Connection {
     }
 
     /// Replaces the token file with the token in it.
-    pub(crate) fn load_token_file(&mut self) -> Result<(), Failure> {
+    pub fn load_token_file(&mut self) -> Result<(), Failure> {
         if let Some(path) = self.cluster.token_file.take() {
             let source = path.display().to_string();
             let text = text::read(&path)
@@ -104,7 +104,7 @@ impl Connection {
     }
 
     /// Creates a client whose calls each take at most `timeout`.
-    pub(crate) fn client(&self, timeout: Duration) -> Result<Client, Failure> {
+    pub fn client(&self, timeout: Duration) -> Result<Client, Failure> {
         let options = Options {
             urls: self.cluster.url.clone(),
             token_file: self.cluster.token_file.clone(),
@@ -119,7 +119,7 @@ impl Connection {
 }
 
 /// Parses a token that was read from `source`.
-pub(crate) fn parse_token(text: &str, source: &str) -> Result<AccessToken, Failure> {
+pub fn parse_token(text: &str, source: &str) -> Result<AccessToken, Failure> {
     text.parse()
         .map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")))
 }

@@ -15,22 +15,22 @@ const FILE: &str = "contexts.toml";
 
 /// How to reach one cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Cluster {
-    pub(crate) url: Vec<String>,
-    pub(crate) token_file: Option<PathBuf>,
-    pub(crate) ca_file: Option<PathBuf>,
+pub struct Cluster {
+    pub url: Vec<String>,
+    pub token_file: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// The token is the secret of a session, which a logout ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_session: bool,
+    pub is_session: bool,
 }
 
 /// The content of `contexts.toml`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Contexts {
+pub struct Contexts {
     /// The context of a command that names no cluster.
-    pub(crate) current: Option<String>,
-    pub(crate) contexts: BTreeMap<String, Cluster>,
+    pub current: Option<String>,
+    pub contexts: BTreeMap<String, Cluster>,
 }
 
 fn directory() -> Option<PathBuf> {
@@ -65,7 +65,7 @@ fn token_file_name(context: &str) -> String {
 
 impl Contexts {
     /// Reads the file. Without one, there are no contexts.
-    pub(crate) fn load() -> Result<Self, Failure> {
+    pub fn load() -> Result<Self, Failure> {
         let Some(path) = directory().map(|directory| directory.join(FILE)) else {
             return Ok(Self::default());
         };
@@ -80,12 +80,12 @@ impl Contexts {
         })
     }
 
-    pub(crate) fn store(&self) -> Result<(), Failure> {
+    pub fn store(&self) -> Result<(), Failure> {
         let text = toml::to_string(self).map_err(|error| cannot("encode", Path::new(FILE), &error))?;
         write(FILE, &text).map(drop)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<&Cluster, Failure> {
+    pub fn get(&self, name: &str) -> Result<&Cluster, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             Failure::new(Exit::NotFound, format!("context {name} not found"))
                 .help("list the contexts with `storctl context list`, or add one with `storctl login URL`")
@@ -93,12 +93,7 @@ impl Contexts {
     }
 
     /// Adds or replaces a context, with a copy of its token, and makes it the current one.
-    pub(crate) fn insert(
-        &mut self,
-        name: &str,
-        mut cluster: Cluster,
-        token: Option<&str>,
-    ) -> Result<(), Failure> {
+    pub fn insert(&mut self, name: &str, mut cluster: Cluster, token: Option<&str>) -> Result<(), Failure> {
         if let Some(token) = token {
             cluster.token_file = Some(write(&token_file_name(name), &format!("{token}\n"))?);
         }
@@ -108,7 +103,7 @@ impl Contexts {
     }
 
     /// Removes a context and the copy of its token. A token file that the user wrote into the context stays.
-    pub(crate) fn remove(&mut self, name: &str) -> Result<(), Failure> {
+    pub fn remove(&mut self, name: &str) -> Result<(), Failure> {
         let copy = directory().map(|directory| directory.join(token_file_name(name)));
         if let Some(path) = self
             .get(name)?

@@ -30,7 +30,7 @@ struct Document<'a> {
 
 impl Failure {
     /// Renders the failure as coloured text for standard error.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let red = Style::new().bold().fg_color(Some(AnsiColor::Red.into()));
         let cyan = Style::new().bold().fg_color(Some(AnsiColor::Cyan.into()));
         let mut text = format!("{red}error:{red:#} {}\n", printable(self.title.trim_end()));
@@ -69,7 +69,7 @@ impl Failure {
     }
 
     /// Prints the failure to standard error in the requested format and returns the exit status.
-    pub(crate) fn report(&self, format: Format) -> ExitCode {
+    pub fn report(&self, format: Format) -> ExitCode {
         let text = match format {
             Format::Table | Format::Name => self.render(),
             // Serializing the document cannot fail in practice; fall back to text if it does.

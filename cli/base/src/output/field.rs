@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// Returns the values at `path`: one for each item of an array on the way, and `Null` for an absent field.
-pub(crate) fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+pub fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     if let Value::Array(items) = value {
         return items.iter().flat_map(|item| values(item, path)).collect();
     }

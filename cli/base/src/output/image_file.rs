@@ -15,7 +15,7 @@ use crate::output::note;
 
 /// A sparse file under a temporary name, which is removed on drop.
 #[derive(Debug)]
-pub(crate) struct ImageFile {
+pub struct ImageFile {
     path: PathBuf,
     temporary: PathBuf,
     overwrite: bool,
@@ -26,7 +26,7 @@ fn exists(path: &Path) -> Failure {
         .help("pass --force to replace it")
 }
 
-pub(crate) fn write_failure(path: &Path, error: &io::Error) -> Failure {
+pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::failed(format!("cannot write {}: {error}", path.display()))
 }
 
@@ -35,7 +35,7 @@ const FORMAT_EXTENSIONS: &str =
     "qcow2 qcow qed vmdk vhd vhdx vdi hdd dmg ova tar tgz zip 7z gz xz zst zstd bz2 lz4 lzo";
 
 /// Warns if the name of an image promises another format than `format`.
-pub(crate) fn warn_of_extension(path: &Path, format: Format) {
+pub fn warn_of_extension(path: &Path, format: Format) {
     let (extension, format) = (
         path.extension()
             .unwrap_or_default()
@@ -53,7 +53,7 @@ pub(crate) fn warn_of_extension(path: &Path, format: Format) {
 
 impl ImageFile {
     /// Fails if an export may not replace what is at `path`.
-    pub(crate) fn check(path: &Path, overwrite: bool) -> Result<(), Failure> {
+    pub fn check(path: &Path, overwrite: bool) -> Result<(), Failure> {
         match path.symlink_metadata() {
             // A rename would replace a device node or a link, instead of writing to what it stands for.
             Ok(found) if !found.is_file() => Err(Failure::new(
@@ -68,7 +68,7 @@ impl ImageFile {
     }
 
     /// Creates the temporary file as one hole of `size` bytes.
-    pub(crate) fn create(path: &Path, size: u64, overwrite: bool) -> Result<(Self, File), Failure> {
+    pub fn create(path: &Path, size: u64, overwrite: bool) -> Result<(Self, File), Failure> {
         let temporary = path.with_file_name(format!("stor-export.{}.part", std::process::id()));
         let file = File::options()
             .write(true)
@@ -86,12 +86,12 @@ impl ImageFile {
     }
 
     /// The name of the file until it is committed.
-    pub(crate) fn temporary(&self) -> &Path {
+    pub fn temporary(&self) -> &Path {
         &self.temporary
     }
 
     /// Gives the file its final name. The caller has synced its data.
-    pub(crate) fn commit(self) -> Result<(), Failure> {
+    pub fn commit(self) -> Result<(), Failure> {
         let (from, to) = (&self.temporary, &self.path);
         let renamed = if self.overwrite {
             fs::rename(from, to)

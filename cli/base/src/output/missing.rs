@@ -9,10 +9,10 @@ use super::{Done, Format, Output};
 use crate::error::{Exit, Failure};
 
 /// The id of the flag.
-pub(crate) const FLAG: &str = "ignore-not-found";
+pub const FLAG: &str = "ignore-not-found";
 
 /// Adds the flag to a command.
-pub(crate) fn add_option(command: Command) -> Command {
+pub fn add_option(command: Command) -> Command {
     let flag = Arg::new(FLAG).long(FLAG).action(ArgAction::SetTrue);
     command.arg(
         flag.help("Succeed if the object does not exist")
@@ -22,7 +22,7 @@ pub(crate) fn add_option(command: Command) -> Command {
 
 impl Output {
     /// The result to print instead of `failure`, if the flag covers it.
-    pub(crate) fn ignored<'a>(&'a self, failure: &'a Failure) -> Option<Done<'a>> {
+    pub fn ignored<'a>(&'a self, failure: &'a Failure) -> Option<Done<'a>> {
         let kind = self
             .may_be_missing
             .as_deref()
@@ -41,7 +41,7 @@ impl Output {
     }
 
     /// Turns the end of a dry run, and a failure that the flag covers, into a result.
-    pub(crate) fn conclude(&self, result: Result<(), Failure>) -> Result<(), Failure> {
+    pub fn conclude(&self, result: Result<(), Failure>) -> Result<(), Failure> {
         let failure = match result {
             Err(failure) if failure.exit != Exit::Planned => failure,
             _ => return Ok(()),

@@ -2,10 +2,10 @@
 //! both.
 
 mod failure;
-pub(crate) mod field;
-pub(crate) mod image_file;
-pub(crate) mod missing;
-pub(crate) mod progress;
+pub mod field;
+pub mod image_file;
+pub mod missing;
+pub mod progress;
 pub(super) mod selection;
 mod sort;
 pub(super) mod table;
@@ -25,30 +25,30 @@ use selection::Selection;
 use table::Table;
 
 /// What a backup or an export has if no checksum covers some of its data.
-pub(crate) const UNVERIFIED_DATA: &str = "data that no checksum could verify";
+pub const UNVERIFIED_DATA: &str = "data that no checksum could verify";
 
 /// Maximum number of plan steps printed before the plan is executed.
 const MAX_PREVIEW_STEPS: usize = 20;
 
 /// The result of a command that has no API object to print.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Done<'a> {
+pub struct Done<'a> {
     /// The object type, such as `volume` or `node`.
-    pub(crate) kind: &'a str,
+    pub kind: &'a str,
     /// The object name.
-    pub(crate) name: &'a str,
+    pub name: &'a str,
     /// The node, if the name alone is ambiguous.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) node: Option<&'a str>,
+    pub node: Option<&'a str>,
     /// The outcome as one word for scripts, such as `deleted`.
-    pub(crate) result: &'static str,
+    pub result: &'static str,
     /// After a forced volume deletion, the replicas that nodes still hold.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) left_behind: Option<&'a [Tombstone]>,
+    pub left_behind: Option<&'a [Tombstone]>,
 }
 
 impl<'a> Done<'a> {
-    pub(crate) fn new(kind: &'a str, name: &'a str, result: &'static str) -> Self {
+    pub fn new(kind: &'a str, name: &'a str, result: &'static str) -> Self {
         Self {
             kind,
             name,
@@ -58,7 +58,7 @@ impl<'a> Done<'a> {
         }
     }
 
-    pub(crate) fn on(self, node: &'a str) -> Self {
+    pub fn on(self, node: &'a str) -> Self {
         Self {
             node: Some(node),
             ..self
@@ -68,7 +68,7 @@ impl<'a> Done<'a> {
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// Human-readable text.
     #[value(alias = "wide")]
     Table,
@@ -82,17 +82,17 @@ pub(crate) enum Format {
 
 /// Prints command results in the selected format.
 #[derive(Clone, Debug)]
-pub(crate) struct Output {
-    pub(crate) format: Format,
-    pub(crate) selection: Selection,
+pub struct Output {
+    pub format: Format,
+    pub selection: Selection,
     /// With `--ignore-not-found`: the kind of object that the command deletes.
-    pub(crate) may_be_missing: Option<String>,
+    pub may_be_missing: Option<String>,
     /// Collects the results instead of printing them.
     capture: Option<Arc<Mutex<Vec<String>>>>,
 }
 
 impl Output {
-    pub(crate) fn new(format: Format) -> Self {
+    pub fn new(format: Format) -> Self {
         Self {
             format,
             selection: Selection::default(),
@@ -101,12 +101,12 @@ impl Output {
         }
     }
 
-    pub(crate) fn with_selection(self, selection: Selection) -> Self {
+    pub fn with_selection(self, selection: Selection) -> Self {
         Self { selection, ..self }
     }
 
     /// The same settings, with the results kept for [`Self::take_captured`] instead of printed.
-    pub(crate) fn captured(&self) -> Self {
+    pub fn captured(&self) -> Self {
         Self {
             capture: Some(Arc::default()),
             ..self.clone()
@@ -114,7 +114,7 @@ impl Output {
     }
 
     /// Returns the results that were captured, in order.
-    pub(crate) fn take_captured(&self) -> Vec<String> {
+    pub fn take_captured(&self) -> Vec<String> {
         let take =
             |capture: &Mutex<_>| std::mem::take(&mut *capture.lock().unwrap_or_else(PoisonError::into_inner));
         self.capture.as_deref().map(take).unwrap_or_default()
@@ -129,11 +129,7 @@ impl Output {
     }
 
     /// Prints one API object. `text` renders it for table output.
-    pub(crate) fn object<T: Serialize>(
-        &self,
-        object: &T,
-        text: impl FnOnce(&T) -> String,
-    ) -> Result<(), Failure> {
+    pub fn object<T: Serialize>(&self, object: &T, text: impl FnOnce(&T) -> String) -> Result<(), Failure> {
         self.emit(match self.format {
             Format::Table => text(object),
             Format::Json => format!("{}\n", json(object)?),
@@ -147,7 +143,7 @@ impl Output {
 
     /// Prints a list of API objects. JSON and YAML use the REST format `{"items": […]}`. If a table would be
     /// empty, `empty_message` goes to standard error, so that it does not affect scripts that count lines.
-    pub(crate) fn list<T: Serialize>(
+    pub fn list<T: Serialize>(
         &self,
         mut items: Vec<T>,
         empty_message: &str,
@@ -189,14 +185,14 @@ impl Output {
 
     /// Prints a note to standard error, for table output only. Scripts find the same information in the
     /// document.
-    pub(crate) fn remark(&self, text: &str) {
+    pub fn remark(&self, text: &str) {
         if self.format == Format::Table {
             note(&format!("note: {text}"));
         }
     }
 
     /// Prints the steps that are about to run, for table output only. Scripts get them with `--dry-run`.
-    pub(crate) fn announce(&self, plan: &Plan) {
+    pub fn announce(&self, plan: &Plan) {
         if self.format == Format::Table {
             for step in preview_steps(&plan.steps) {
                 note(&format!("will {}", printable(&step)));
@@ -205,7 +201,7 @@ impl Output {
     }
 
     /// Prints the result of a dry run.
-    pub(crate) fn plan(&self, plan: &Plan) -> Result<(), Failure> {
+    pub fn plan(&self, plan: &Plan) -> Result<(), Failure> {
         self.object(plan, |plan| {
             let steps: Vec<String> = plan
                 .steps
@@ -224,7 +220,7 @@ impl Output {
     }
 
     /// Prints the result of a dry run that has one step.
-    pub(crate) fn step(&self, step: String) -> Result<(), Failure> {
+    pub fn step(&self, step: String) -> Result<(), Failure> {
         self.plan(&Plan {
             steps: vec![step],
             placement: Vec::new(),
@@ -233,7 +229,7 @@ impl Output {
 
     /// Prints the outcome for an object that no longer exists or has no API response: `text` for table
     /// output, otherwise `done` as a document.
-    pub(crate) fn done(&self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
+    pub fn done(&self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
         self.object(done, |_| format!("{text}\n"))
     }
 }
@@ -265,18 +261,18 @@ fn names(object: &Value) -> Option<String> {
 }
 
 /// Serializes `object` as pretty-printed JSON.
-pub(crate) fn json<T: Serialize>(object: &T) -> Result<String, Failure> {
+pub fn json<T: Serialize>(object: &T) -> Result<String, Failure> {
     serde_json::to_string_pretty(object)
         .map_err(|e| Failure::failed(format!("cannot encode the output as JSON: {e}")))
 }
 
-pub(crate) fn yaml<T: Serialize>(object: &T) -> Result<String, Failure> {
+pub fn yaml<T: Serialize>(object: &T) -> Result<String, Failure> {
     serde_yaml_ng::to_string(object)
         .map_err(|e| Failure::failed(format!("cannot encode the output as YAML: {e}")))
 }
 
 /// Returns the first [`MAX_PREVIEW_STEPS`] steps, followed by a line that counts the omitted ones.
-pub(crate) fn preview_steps(steps: &[String]) -> Vec<String> {
+pub fn preview_steps(steps: &[String]) -> Vec<String> {
     let mut preview: Vec<String> = steps.iter().take(MAX_PREVIEW_STEPS).cloned().collect();
     if steps.len() > MAX_PREVIEW_STEPS {
         let omitted = steps.len() - MAX_PREVIEW_STEPS;
@@ -286,7 +282,7 @@ pub(crate) fn preview_steps(steps: &[String]) -> Vec<String> {
 }
 
 /// Writes `text` to standard output. Colour codes are removed if the output does not support them.
-pub(crate) fn print(text: &str) -> Result<(), Failure> {
+pub fn print(text: &str) -> Result<(), Failure> {
     let mut out = anstream::stdout();
     out.write_all(text.as_bytes())?;
     out.flush()?;
@@ -294,14 +290,14 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes one line to standard error.
-pub(crate) fn note(text: &str) {
+pub fn note(text: &str) {
     if writeln!(anstream::stderr(), "{text}").is_err() {
         // Standard error is closed. The result is still available from standard output and the exit status.
     }
 }
 
 /// Returns the terminal width in columns, if standard output is a terminal.
-pub(crate) fn width() -> Option<usize> {
+pub fn width() -> Option<usize> {
     let out = std::io::stdout();
     if !out.is_terminal() {
         return None;
@@ -311,7 +307,7 @@ pub(crate) fn width() -> Option<usize> {
 }
 
 /// Asks for confirmation before a destructive operation. Fails if there is no terminal.
-pub(crate) fn confirm(question: &str, command: &str) -> Result<(), Failure> {
+pub fn confirm(question: &str, command: &str) -> Result<(), Failure> {
     use crate::error::Exit;
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(

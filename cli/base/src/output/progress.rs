@@ -16,7 +16,7 @@ const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The display of one transfer. The bar is removed when it is dropped.
-pub(crate) struct Progress {
+pub struct Progress {
     operation: String,
     display: Display,
 }
@@ -32,7 +32,7 @@ enum Display {
 }
 
 impl Progress {
-    pub(crate) fn new(format: Format, operation: &str) -> Self {
+    pub fn new(format: Format, operation: &str) -> Self {
         let display = if format != Format::Table {
             Display::Hidden
         } else if std::io::stderr().is_terminal() {
@@ -52,13 +52,13 @@ impl Progress {
     }
 
     /// Shows the combined progress of `jobs`.
-    pub(crate) fn update_jobs(&mut self, jobs: &[BackupJob], status: &str) {
+    pub fn update_jobs(&mut self, jobs: &[BackupJob], status: &str) {
         let done = jobs.iter().map(|job| job.done_bytes).sum();
         self.update(done, jobs.iter().map(|job| job.total_bytes).sum(), status);
     }
 
     /// `total` is 0 while it is unknown.
-    pub(crate) fn update(&mut self, done: u64, total: u64, status: &str) {
+    pub fn update(&mut self, done: u64, total: u64, status: &str) {
         let amount = match total {
             0 => String::new(),
             _ => format!("{} of {}, ", size::format(done), size::format(total)),

@@ -121,7 +121,7 @@ fn since(text: &str) -> Result<Timestamp, String> {
 
 /// Which objects a list shows, in which order, and whether its table has a header.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Selection {
+pub struct Selection {
     fields: Vec<(&'static str, Vec<String>)>,
     requirements: Vec<Requirement>,
     since: Option<Timestamp>,
@@ -131,7 +131,7 @@ pub(crate) struct Selection {
 
 impl Selection {
     /// Adds the options to the `list` command of `noun`.
-    pub(crate) fn add_options(noun: &str, mut list: Command) -> Command {
+    pub fn add_options(noun: &str, mut list: Command) -> Command {
         let option = |name: &'static str| Arg::new(name).long(name).help_heading("Options");
         let repeatable = |name| option(name).action(ArgAction::Append).value_delimiter(',');
         for filter in FILTERS.iter().filter(|filter| filter.noun == noun) {
@@ -164,7 +164,7 @@ impl Selection {
     }
 
     /// Reads the options of the `list` command of `noun`.
-    pub(crate) fn from_matches(noun: &str, list: &ArgMatches) -> Self {
+    pub fn from_matches(noun: &str, list: &ArgMatches) -> Self {
         fn values<T: Clone + Send + Sync + 'static>(list: &ArgMatches, id: &str) -> Vec<T> {
             let values = list.try_get_many(id).ok().flatten();
             values.into_iter().flatten().cloned().collect()
@@ -193,7 +193,7 @@ impl Selection {
     }
 
     /// Whether `item` passes all filters.
-    pub(crate) fn matches(&self, item: &impl Serialize) -> bool {
+    pub fn matches(&self, item: &impl Serialize) -> bool {
         if !self.filters() {
             return true;
         }

@@ -8,7 +8,7 @@ use tabled::settings::{Alignment, Color, Padding, Style};
 
 /// The meaning of a cell's colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tone {
+pub enum Tone {
     Plain,
     Good,
     Warn,
@@ -28,7 +28,7 @@ impl Tone {
     }
 
     /// Returns `text` in the colour of this tone.
-    pub(crate) fn paint(self, text: &str) -> String {
+    pub fn paint(self, text: &str) -> String {
         self.color()
             .map_or_else(|| text.to_owned(), |color| color.colorize(text))
     }
@@ -36,13 +36,13 @@ impl Tone {
 
 /// A table cell: its text and colour.
 #[derive(Clone, Debug)]
-pub(crate) struct Cell {
+pub struct Cell {
     text: String,
     tone: Tone,
 }
 
 impl Cell {
-    pub(crate) fn new(text: impl Into<String>, tone: Tone) -> Self {
+    pub fn new(text: impl Into<String>, tone: Tone) -> Self {
         Self {
             text: text.into(),
             tone,
@@ -58,7 +58,7 @@ impl<T: Into<String>> From<T> for Cell {
 
 /// A table column: its title, alignment and visibility.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Column {
+pub struct Column {
     title: &'static str,
     right: bool,
     optional: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Column {
 
 impl Column {
     /// Creates a left-aligned column, for text.
-    pub(crate) const fn left(title: &'static str) -> Self {
+    pub const fn left(title: &'static str) -> Self {
         Self {
             title,
             right: false,
@@ -75,7 +75,7 @@ impl Column {
     }
 
     /// Creates a right-aligned column, for numbers.
-    pub(crate) const fn right(title: &'static str) -> Self {
+    pub const fn right(title: &'static str) -> Self {
         Self {
             title,
             right: true,
@@ -84,7 +84,7 @@ impl Column {
     }
 
     /// Creates a left-aligned column that is hidden if all its cells are empty.
-    pub(crate) const fn optional(title: &'static str) -> Self {
+    pub const fn optional(title: &'static str) -> Self {
         Self {
             title,
             right: false,
@@ -121,13 +121,13 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 
 /// A table with a header row.
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
+pub struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
-    pub(crate) fn new(columns: &[Column]) -> Self {
+    pub fn new(columns: &[Column]) -> Self {
         Self {
             columns: columns.to_vec(),
             rows: Vec::new(),
@@ -135,7 +135,7 @@ impl Table {
     }
 
     /// Adds a row. Its text is escaped, so that it cannot start a line or control the terminal.
-    pub(crate) fn row<const N: usize>(&mut self, cells: [Cell; N]) {
+    pub fn row<const N: usize>(&mut self, cells: [Cell; N]) {
         let escaped = cells.map(|cell| Cell::new(printable(&cell.text), cell.tone));
         self.rows.push(escaped.into());
     }
@@ -152,7 +152,7 @@ impl Table {
     /// Renders the table, with a newline after every line. If it is wider than `width`, the last column,
     /// which holds the long texts, is wrapped, or is moved below its row if too little space remains. Other
     /// columns and single words such as paths are never broken.
-    pub(crate) fn render(&self, width: Option<usize>) -> String {
+    pub fn render(&self, width: Option<usize>) -> String {
         let visible: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_visible(*i)).collect();
         let widths: Vec<usize> = visible.iter().map(|index| self.width_of(*index)).collect();
         let Some((width, (last, (_, others)))) =
@@ -248,19 +248,19 @@ impl Table {
 
 /// A list of `Name:  value` lines with aligned values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fields {
+pub struct Fields {
     fields: Vec<(String, Cell)>,
 }
 
 impl Fields {
     /// Adds a field.
-    pub(crate) fn field(&mut self, name: &str, value: impl Into<Cell>) -> &mut Self {
+    pub fn field(&mut self, name: &str, value: impl Into<Cell>) -> &mut Self {
         self.fields.push((name.to_owned(), value.into()));
         self
     }
 
     /// Adds a field unless `value` is empty.
-    pub(crate) fn optional(&mut self, name: &str, value: &str) -> &mut Self {
+    pub fn optional(&mut self, name: &str, value: &str) -> &mut Self {
         if value.is_empty() {
             self
         } else {
@@ -268,7 +268,7 @@ impl Fields {
         }
     }
 
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let width = self
             .fields
             .iter()

@@ -12,8 +12,8 @@ use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::output::{Format, note};
 
-pub(crate) mod snapshot;
-pub(crate) mod volume;
+pub mod snapshot;
+pub mod volume;
 
 /// Initial poll interval, which grows up to [`MAX_POLL_INTERVAL`]. It is short because a create or attach
 /// takes only tens of milliseconds.
@@ -24,7 +24,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The growing pause between two polls.
 #[derive(Default)]
-pub(crate) struct Backoff(Duration);
+pub struct Backoff(Duration);
 
 impl Backoff {
     fn next_interval(&mut self) -> Duration {
@@ -32,14 +32,14 @@ impl Backoff {
         self.0
     }
 
-    pub(crate) async fn sleep(&mut self) {
+    pub async fn sleep(&mut self) {
         tokio::time::sleep(self.next_interval()).await;
     }
 }
 
 /// The result of one poll.
 #[derive(Debug)]
-pub(crate) enum PollResult<T> {
+pub enum PollResult<T> {
     /// The operation is complete.
     Done(T),
     /// The operation is in progress: a status message and, if known, the percentage completed (0 to 100).
@@ -48,7 +48,7 @@ pub(crate) enum PollResult<T> {
 
 /// Calls `poll` until the operation completes, fails or times out. `operation` names it in messages, such as
 /// "creation of volume db1".
-pub(crate) async fn until<T>(
+pub async fn until<T>(
     context: &Context,
     operation: &str,
     mut poll: impl AsyncFnMut() -> Result<PollResult<T>, Failure>,
@@ -89,7 +89,7 @@ pub(crate) async fn until<T>(
 }
 
 /// Repeats a read while the controllers are unavailable, and passes each cause to `report`.
-pub(crate) async fn through_outage<T>(
+pub async fn through_outage<T>(
     mut report: impl FnMut(&str),
     read: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Failure> {

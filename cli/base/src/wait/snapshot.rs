@@ -11,7 +11,7 @@ use crate::wait::{self, PollResult};
 
 /// Returns the progress message for a snapshot that is not ready, and the percentage copied on its slowest
 /// replica.
-pub(crate) fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f64>) {
+pub fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f64>) {
     let copying = snapshot
         .copies
         .iter()
@@ -26,12 +26,12 @@ pub(crate) fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f6
 }
 
 /// `done` as a percentage of `size`.
-pub(crate) fn percent(done: u64, size: u64) -> u8 {
+pub fn percent(done: u64, size: u64) -> u8 {
     u8::try_from(u128::from(done) * 100 / u128::from(size.max(1))).unwrap_or(100)
 }
 
 /// Warns in advance if the operation will be slow: pools without reflink support copy all allocated data.
-pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), Failure> {
+pub async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), Failure> {
     let pools = context.client.pools().await?;
     let mut copying = Vec::new();
     for volume in volumes {
@@ -67,7 +67,7 @@ pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Resu
 }
 
 /// Waits until a snapshot is ready.
-pub(crate) async fn wait_until_ready(context: &Context, name: &Name) -> Result<SnapshotDetails, Failure> {
+pub async fn wait_until_ready(context: &Context, name: &Name) -> Result<SnapshotDetails, Failure> {
     wait::until(context, &format!("creation of snapshot {name}"), || async {
         let snapshot = context.client.snapshot_details(&name.volume, &name.name).await?;
         match snapshot.state {
@@ -87,7 +87,7 @@ pub(crate) async fn wait_until_ready(context: &Context, name: &Name) -> Result<S
 }
 
 /// Waits until the deletion of a snapshot is complete.
-pub(crate) async fn wait_until_deleted(context: &Context, name: &Name) -> Result<(), Failure> {
+pub async fn wait_until_deleted(context: &Context, name: &Name) -> Result<(), Failure> {
     wait::until(context, &format!("deletion of snapshot {name}"), || async {
         match context.client.snapshot(&name.volume, &name.name).await {
             Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),

@@ -10,7 +10,7 @@ use crate::error::{Exit, Failure};
 use crate::wait::{self, PollResult};
 
 /// Waits until a volume can be attached.
-pub(crate) async fn wait_until_created(context: &Context, name: &str) -> Result<Volume, Failure> {
+pub async fn wait_until_created(context: &Context, name: &str) -> Result<Volume, Failure> {
     let mut failing_since = None;
     wait::until(context, &format!("creation of volume {name}"), async || {
         poll_creation(&context.client, name, &mut failing_since).await
@@ -96,11 +96,7 @@ fn is_created(replica: &Replica) -> bool {
 }
 
 /// Waits until an attachment serves I/O.
-pub(crate) async fn wait_until_attached(
-    context: &Context,
-    name: &str,
-    node: &str,
-) -> Result<Attachment, Failure> {
+pub async fn wait_until_attached(context: &Context, name: &str, node: &str) -> Result<Attachment, Failure> {
     let operation = format!("attach of volume {name} on node {node}");
     wait::until(context, &operation, || {
         poll_attachment(&context.client, name, node)
@@ -155,7 +151,7 @@ async fn poll_attachment(client: &Client, name: &str, node: &str) -> Result<Poll
 }
 
 /// Waits until the volume is detached from `node`.
-pub(crate) async fn wait_until_detached(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
+pub async fn wait_until_detached(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
     let operation = format!("detach of volume {name} from node {node}");
     wait::until(context, &operation, || async {
         let volume = context.client.volume(name).await?;
@@ -171,7 +167,7 @@ pub(crate) async fn wait_until_detached(context: &Context, name: &str, node: &st
 }
 
 /// Waits until the deletion of a volume is complete.
-pub(crate) async fn wait_until_deleted(context: &Context, name: &str) -> Result<(), Failure> {
+pub async fn wait_until_deleted(context: &Context, name: &str) -> Result<(), Failure> {
     let result = wait::until(context, &format!("deletion of volume {name}"), || async {
         match context.client.volume(name).await {
             Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),

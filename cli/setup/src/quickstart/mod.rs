@@ -47,7 +47,7 @@ use directory::Layout;
 
 /// Arguments of `quickstart`.
 #[derive(Debug, Args)]
-pub(crate) struct QuickstartArgs {
+pub struct QuickstartArgs {
     /// Directory of the cluster; created if it does not exist
     #[arg(long, default_value = location::DEFAULT)]
     dir: std::path::PathBuf,
@@ -63,7 +63,7 @@ pub(crate) struct QuickstartArgs {
 }
 
 /// Runs `storctl quickstart`.
-pub(crate) async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Failure> {
+pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Failure> {
     if global.dry_run {
         return Err(Failure::new(Exit::Usage, "quickstart does not support --dry-run")
             .detail("it starts a complete cluster on this machine; nothing was started or written")

@@ -11,9 +11,9 @@ use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, V
 use super::POLL_INTERVAL;
 use super::cluster::Cluster;
 use super::topology::{CLIENT, POOL};
-use crate::wait::volume::{wait_until_attached, wait_until_created, wait_until_detached};
 use crate::error::Failure;
 use crate::output::note;
+use crate::wait::volume::{wait_until_attached, wait_until_created, wait_until_detached};
 
 /// Name of the demo volume.
 pub(crate) const DEMO: &str = "demo";

@@ -34,7 +34,7 @@ struct Initialized<'a> {
 }
 
 /// Runs `storctl init`.
-pub(crate) async fn init(global: &Global, out: Output, args: &MachineArgs) -> Result<(), Failure> {
+pub async fn init(global: &Global, out: Output, args: &MachineArgs) -> Result<(), Failure> {
     let host = &Host::open(global)?;
     let state = &State::load(host)?;
     check_cluster(state)?;

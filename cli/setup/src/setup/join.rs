@@ -26,7 +26,7 @@ const NEW_LINE_HELP: &str = "run `storctl init` on a controller; it prints the c
 
 /// Arguments of `storctl join`.
 #[derive(Debug, Args)]
-pub(crate) struct JoinArgs {
+pub struct JoinArgs {
     /// API addresses of one or more controllers, separated by commas
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     controllers: Vec<String>,
@@ -43,7 +43,7 @@ pub(crate) struct JoinArgs {
 }
 
 /// Runs `storctl join`.
-pub(crate) async fn join(global: &Global, out: Output, args: &JoinArgs) -> Result<(), Failure> {
+pub async fn join(global: &Global, out: Output, args: &JoinArgs) -> Result<(), Failure> {
     let connection = connection(global, args)?;
     let cluster_cas = Vec::from_iter(connection.token.map(|token| token.pin));
     let context = &Context::connect(global, out, connection)?;

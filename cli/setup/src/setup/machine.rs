@@ -16,7 +16,7 @@ use crate::parse;
 
 /// The options that `storctl init` and `storctl join` share.
 #[derive(Debug, Args)]
-pub(crate) struct MachineArgs {
+pub struct MachineArgs {
     /// Name of this machine's node and controller [default: the short host name]
     #[arg(long, value_parser = parse::node_name)]
     name: Option<String>,

@@ -26,6 +26,6 @@ mod retry;
 mod state;
 mod units;
 
-pub(crate) use init::init;
-pub(crate) use join::{JoinArgs, join};
-pub(crate) use machine::MachineArgs;
+pub use init::init;
+pub use join::{JoinArgs, join};
+pub use machine::MachineArgs;

@@ -7,15 +7,18 @@ use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
+use stor_api::objects::{self, Backup};
 use stor_api::size;
-use stor_api::objects::{Backup, self};
-use stor_backup::{Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink};
+use stor_backup::{
+    Credentials, Entry, FileSink, Patience, Query, Record, Repository, Secret, Settings, Sink,
+};
 use stor_encryption::Cipher;
 use stor_input::disk_image::Format;
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
-use crate::parse;
+use super::decrypting_sink::DecryptingSink;
+use super::{BackupVerb, ListArgs, render};
 use crate::commands::remote::access::AccessArgs;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -23,9 +26,8 @@ use crate::key_file::KeyFile;
 use crate::output::Output;
 use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
 use crate::output::progress::Progress;
+use crate::parse;
 use crate::snapshot_name::Name;
-use super::{BackupVerb, ListArgs, render};
-use super::decrypting_sink::DecryptingSink;
 
 const PAGE_SIZE: usize = 500;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -69,18 +71,6 @@ pub(crate) async fn run(global: &Global, out: &Output, verb: BackupVerb) -> Resu
         BackupVerb::Export(args) => export(global, out, *args).await,
         BackupVerb::List(args) => list(global, out, *args).await,
         _ => Err(Failure::failed("the command needs a cluster")),
-    }
-}
-
-impl From<stor_backup::Error> for Failure {
-    fn from(error: stor_backup::Error) -> Self {
-        let exit = match error.kind() {
-            ErrorKind::Invalid => Exit::Usage,
-            ErrorKind::NotFound | ErrorKind::NoRepository => Exit::NotFound,
-            ErrorKind::Denied | ErrorKind::Passphrase => Exit::Unauthorized,
-            _ => Exit::Failed,
-        };
-        Self::new(exit, error.to_string()).help(error.remedy())
     }
 }
 

@@ -8,11 +8,10 @@ mod restore;
 
 use clap::{Args, Subcommand};
 use job::Follower;
-use stor_api::{calls, size};
 use stor_api::client::{BackupRef, Filter};
 use stor_api::objects::{BackupJob, BackupSpec};
+use stor_api::{calls, size};
 
-use crate::{parse, watch};
 use crate::commands::completion;
 use crate::commands::remote::access::AccessArgs;
 use crate::context::Context;
@@ -20,8 +19,9 @@ use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists, found};
 use crate::output::Done;
-use crate::snapshot_name::{Name, self};
+use crate::snapshot_name::{self, Name};
 use crate::wait::through_outage;
+use crate::{parse, watch};
 
 pub(crate) use direct::run as run_without_cluster;
 pub(crate) use job::warn_of_unverified;

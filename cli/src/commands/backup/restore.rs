@@ -1,17 +1,17 @@
 //! `storctl backup restore`: as a new volume, or into an existing one.
 
 use clap::{ArgGroup, Args};
-use stor_api::{calls, size};
 use stor_api::objects::RestoreSpec;
+use stor_api::{calls, size};
 
-use crate::parse;
+use super::{OneBackup, job, print_started, render, select_remote};
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
+use crate::parse;
 use crate::wait::snapshot::warn_of_copying;
 use crate::wait::volume::wait_until_created;
-use super::{OneBackup, job, print_started, render, select_remote};
 
 /// Arguments of `storctl backup restore`.
 #[derive(Debug, Args)]

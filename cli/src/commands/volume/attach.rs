@@ -6,11 +6,11 @@ use stor_api::client::Client;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
 
-use crate::parse;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
+use crate::parse;
 use crate::wait::volume::{wait_until_attached, wait_until_detached};
 
 /// Arguments of `volume attach`.
@@ -231,4 +231,3 @@ async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
         )),
     }
 }
-

@@ -1,16 +1,16 @@
 //! `storctl volume create --from-volume`: clones a volume. The controller completes the clone even if the
 //! client stops waiting.
 
-use stor_api::{calls, name};
 use stor_api::client::Error;
 use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
+use stor_api::{calls, name};
 
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::Existing;
 use crate::output::{Done, note};
-use crate::wait::{PollResult, self};
 use crate::wait::snapshot::{creation_progress, warn_of_copying};
+use crate::wait::{self, PollResult};
 
 pub(super) async fn clone(
     context: &Context,

@@ -2,21 +2,21 @@
 
 use std::path::PathBuf;
 
-use stor_api::{calls, size};
 use stor_api::objects::{Checksums, RestoreSpec, VolumeState};
+use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
+use super::clone::{self, created_from_message};
+use super::placement::PlacementArgs;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists};
 use crate::key_file::KeyFile;
-use crate::parse::{VolumeSize, self};
-use crate::snapshot_name::{Name, self};
+use crate::parse::{self, VolumeSize};
+use crate::snapshot_name::{self, Name};
 use crate::wait::snapshot::warn_of_copying;
 use crate::wait::volume::wait_until_created;
-use super::clone::{created_from_message, self};
-use super::placement::PlacementArgs;
 
 /// Arguments of `volume create`.
 #[derive(Debug, Default, clap::Args)]
@@ -86,9 +86,23 @@ pub(crate) async fn restore_snapshot(
 }
 
 /// Creates the volume `name` from the current contents of `source`, with its settings.
-pub(super) async fn clone_volume(context: &Context, source: String, name: String, if_exists: IfExists) -> Result<(), Failure> {
+pub(super) async fn clone_volume(
+    context: &Context,
+    source: String,
+    name: String,
+    if_exists: IfExists,
+) -> Result<(), Failure> {
     let from_volume = Some(source);
-    restore(context, CreateArgs { name, from_volume, if_exists, ..CreateArgs::default() }).await
+    restore(
+        context,
+        CreateArgs {
+            name,
+            from_volume,
+            if_exists,
+            ..CreateArgs::default()
+        },
+    )
+    .await
 }
 
 /// Applies `--if-exists` to the name of a new volume.

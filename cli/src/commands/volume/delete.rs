@@ -1,16 +1,16 @@
 //! `storctl volume delete`.
 
-use stor_api::{calls, size};
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{Tombstone, TombstoneState, Volume};
+use stor_api::{calls, size};
 
+use super::attach::fencing_warning;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{Done, width};
 use crate::output::table::{Column, Table};
+use crate::output::{Done, width};
 use crate::snapshot_name::Name;
-use crate::wait::{PollResult, self};
-use super::attach::fencing_warning;
+use crate::wait::{self, PollResult};
 
 pub(super) async fn delete(
     context: &Context,

@@ -6,11 +6,11 @@ use create::CreateArgs;
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::VolumeDetails;
 
-use crate::parse;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
+use crate::parse;
 
 mod adopt;
 mod attach;

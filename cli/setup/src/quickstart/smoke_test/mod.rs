@@ -12,11 +12,9 @@ use stor_api::size;
 use super::cluster::Cluster;
 use super::topology::CLIENT;
 use super::volumes::{self, SIZE};
-use crate::wait::volume::{
-    wait_until_attached, wait_until_created, wait_until_deleted, wait_until_detached,
-};
 use crate::error::{Exit, Failure};
 use crate::output::Output;
+use crate::wait::volume::{wait_until_attached, wait_until_created, wait_until_deleted, wait_until_detached};
 
 mod command;
 mod image;

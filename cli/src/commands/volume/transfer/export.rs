@@ -5,23 +5,25 @@ use std::path::{Path, PathBuf};
 
 use clap::{ValueEnum as _, ValueHint};
 use futures_util::{StreamExt as _, stream};
-use stor_api::{calls, size};
 use stor_api::objects::SnapshotPart;
-use stor_api::transfer::{ContentChecksum, ExportRequest, MAX_CHUNK_BYTES, Transfer, TransferState, data_runs};
+use stor_api::transfer::{
+    ContentChecksum, ExportRequest, MAX_CHUNK_BYTES, Transfer, TransferState, data_runs,
+};
+use stor_api::{calls, size};
 use stor_encryption::Cipher;
 use stor_input::disk_image::Format;
 use tokio::sync::mpsc;
 
-use crate::{parse, snapshot_name};
+use super::session::Session;
+use super::sink::Sink;
+use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, qemu_img, scratch_file};
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::key_file::KeyFile;
-use crate::output::{json, note, self, yaml};
 use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
-use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, qemu_img, scratch_file};
-use super::session::Session;
-use super::sink::Sink;
+use crate::output::{self, json, note, yaml};
+use crate::{parse, snapshot_name};
 
 /// Arguments of `volume export`.
 #[derive(Debug, clap::Args)]

@@ -1,0 +1,16 @@
+//! What all commands of `storctl` share: the connection, sending a change, waiting, output and failures.
+
+mod batch;
+pub mod change;
+pub mod connection;
+pub mod context;
+pub mod duration;
+pub mod error;
+pub mod existing;
+pub mod global_options;
+pub mod key_file;
+pub mod output;
+pub mod parse;
+pub mod snapshot_name;
+pub mod wait;
+pub mod watch;
