@@ -22,9 +22,9 @@ use crate::objects::volume::{ProtectVolume, SetReplicaCount};
 use crate::outcome::{Outcome, Reply};
 
 /// Number of changes that the audit log keeps at least. The controllers' own logs contain all of them.
-const MAX_AUDIT_ENTRIES: u64 = 20_000;
+pub(crate) const MAX_AUDIT_ENTRIES: u64 = 20_000;
 /// Maximum number of denied requests that are kept in addition, so that they cannot displace changes.
-const MAX_DENIAL_ENTRIES: u64 = 1_000;
+pub(crate) const MAX_DENIAL_ENTRIES: u64 = 1_000;
 /// The name of the [`crate::Action::Note`] that records a denied request. It is stored and must not change.
 pub const DENIED_REQUEST: &str = "denied-request";
 /// Maximum stored length of each text of an entry, in characters.

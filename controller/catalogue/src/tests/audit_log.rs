@@ -3,7 +3,7 @@
 use stor_catalogue::command::Note;
 
 use super::fixture::Catalogue;
-use crate::apply::apply;
+use crate::apply;
 use crate::audit::{DENIED_REQUEST, MAX_AUDIT_ENTRIES, MAX_DENIAL_ENTRIES};
 use crate::command::{Action, By, Command};
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ca::CaRotation;
-use crate::enrollment::{Join, NewToken};
+use crate::enrollment::{Join, NewToken, identity_key};
 use crate::node::DeleteNode;
 use crate::recovery::NewTimeline;
 
@@ -29,7 +29,7 @@ fn join(id: &str, role: &str, name: &str, key: &str) -> Action {
 }
 
 async fn key_of(c: &mut Catalogue, role: &str, name: &str) -> Option<String> {
-    enrollment::identity_key(&mut c.conn, role, name).await.unwrap()
+    identity_key(&mut c.conn, role, name).await.unwrap()
 }
 
 #[tokio::test]

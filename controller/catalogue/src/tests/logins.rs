@@ -3,7 +3,7 @@
 use super::fixture::Catalogue;
 use crate::api_token::{DeleteApiToken, NewApiToken, Role};
 use crate::command::{Action, By, Command};
-use crate::login::Session;
+use crate::login::{self, Session};
 
 #[tokio::test]
 async fn sessions_are_bounded_and_end_with_their_token() {

@@ -1,6 +1,9 @@
 //! Tests of attachments and of changes to the in-sync set.
 
 use super::*;
+use crate::attachment::{ChangeSecondary, Purpose, SecondaryChange};
+use crate::feature_version::FAULT_RECOVERY;
+use crate::node::DeleteNode;
 
 #[tokio::test]
 async fn volume_is_available_once_all_replicas_are_ready() {
@@ -359,11 +362,6 @@ async fn attached_volumes_per_node_are_limited() {
 
 #[tokio::test]
 async fn detach_stores_milestone_once_all_controllers_support_it() {
-    use crate::attachment::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
-    use crate::feature_version::FAULT_RECOVERY;
-    use crate::node::DeleteNode;
-    use crate::replica::ReplicaPhase;
-    use crate::volume::{DeleteVolume, VolumePhase};
     let mut c = with_volume().await;
     c.run(Action::InitCluster {
         id: Uuid::from_u128(5),
