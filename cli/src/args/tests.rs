@@ -1,5 +1,7 @@
 //! Tests of command-line parsing.
 
+use stor_input::settings::{Kind, Rule};
+
 use super::*;
 
 #[test]
@@ -168,6 +170,31 @@ fn stable_command_lines_parse() {
         let words = std::iter::once("storctl").chain(line.split(' '));
         if let Err(error) = program.try_get_matches_from_mut(words) {
             panic!("{line}: {error}");
+        }
+    }
+}
+
+#[test]
+fn every_flag_of_a_setting_exists() {
+    let storctl = command();
+    for kind in Kind::ALL {
+        let has = |verb: &str, flag: &str| {
+            let verb = storctl
+                .find_subcommand(kind.noun())
+                .unwrap()
+                .find_subcommand(verb)
+                .unwrap();
+            verb.get_arguments()
+                .any(|argument| argument.get_long() == flag.strip_prefix("--"))
+        };
+        for setting in kind.settings().iter().filter(|setting| !setting.flag.is_empty()) {
+            assert!(has("create", setting.flag), "{kind:?} {}", setting.flag);
+            // The tenants of a remote change with `remote grant`.
+            if setting.rule != Rule::Fixed && setting.name != "tenants" {
+                for flag in [setting.flag].into_iter().chain(setting.reset_flag) {
+                    assert!(has("set", flag), "{kind:?} {flag}");
+                }
+            }
         }
     }
 }

@@ -10,7 +10,9 @@ pub mod address;
 pub mod credentials;
 pub mod disk_image;
 pub mod duration;
+pub mod name;
 pub mod property;
+pub mod settings;
 pub mod text;
 pub mod yaml;
 

@@ -87,6 +87,7 @@ impl Exit {
     /// Returns the last segment of the problem type URN.
     fn problem_code(self) -> &'static str {
         match self {
+            Self::Planned => "planned",
             Self::Failed => "failed",
             Self::Usage => "usage",
             Self::NotFound => "not-found",

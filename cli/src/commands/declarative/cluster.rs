@@ -3,10 +3,10 @@
 use serde_json::Value;
 use stor_api::calls::{Call, Method};
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
+use stor_input::settings::{Kind, Rule};
 
-use super::kinds::{Kind, Rule};
 use super::object::{Object, Objects, all, inherited, is_internal};
-use super::value::entries;
+use super::value::{self, entries};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 
@@ -73,7 +73,7 @@ pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
 pub(super) fn convert(kind: Kind, item: &Value) -> Object {
     let mut object = Object::new(kind);
     let is_file_pool = at(item, "kind") == "file";
-    for field in kind.fields().iter().filter(|field| field.rule != Rule::Local) {
+    for field in kind.settings().iter().filter(|field| field.rule != Rule::Local) {
         let mut value = match (kind, field.name) {
             (Kind::Pool, "dir") if !is_file_pool => Value::Null,
             (Kind::Pool, "lvm_thin") if !is_file_pool => at(item, "dir").clone(),
@@ -139,7 +139,7 @@ pub(super) fn dump(objects: &Objects) -> String {
             }
             lines.extend(heading.take());
             for field in kind
-                .fields()
+                .settings()
                 .iter()
                 .filter(|field| is_dumped(objects, object, field.name))
             {
@@ -149,7 +149,7 @@ pub(super) fn dump(objects: &Objects) -> String {
                     lines.extend(entries(value).iter().map(|entry| format!("      {entry}")));
                 } else {
                     let mark = if name == "name" { '-' } else { ' ' };
-                    lines.push(format!("  {mark} {name}: {}", field.ty.show(value)));
+                    lines.push(format!("  {mark} {name}: {}", value::show(field.ty, value)));
                 }
             }
         }

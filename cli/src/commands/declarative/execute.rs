@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use serde_json::Value;
 use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_input::settings::{Kind, PLACEMENT};
 
 use super::cluster::{self, at};
 use super::files::MAX_ERRORS;
-use super::kinds::{Kind, PLACEMENT};
 use super::object::{Object, Objects};
 use super::plan::{Change, Plan};
 use super::requests::{self, Request};

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use stor_api::objects::{LOCALITY_PROPERTY, Locality};
 use stor_backup::{Credentials, Settings};
+use stor_input::settings::{Kind, Omitted};
 use stor_input::text;
 use stor_input::yaml::{self, Content, Node};
 
-use super::kinds::{Kind, Omitted};
 use super::object::{Object, Objects, is_internal};
+use super::value;
 use crate::error::{Exit, Failure};
 
 /// Maximum size of all files together, in bytes.
@@ -150,8 +151,8 @@ impl Loader {
         let mut object = Object::new(kind);
         object.file.clone_from(&self.file);
         for (key, value) in entries.iter() {
-            let Some(field) = kind.fields().iter().find(|field| field.name == key.trim()) else {
-                let known: Vec<_> = kind.fields().iter().map(|field| field.name).collect();
+            let Some(field) = kind.settings().iter().find(|field| field.name == key.trim()) else {
+                let known: Vec<_> = kind.settings().iter().map(|field| field.name).collect();
                 self.error(
                     value.line,
                     &format!("unknown field {key:.80}; a {noun} has {}", known.join(", ")),
@@ -161,13 +162,13 @@ impl Loader {
             if object.lines.insert(field.name, value.line).is_some() {
                 self.error(value.line, &format!("{} is given twice", field.name));
             }
-            match field.ty.parse(&value.content) {
+            match value::parse(field.ty, &value.content) {
                 Ok(parsed) => drop(object.values.insert(field.name, parsed)),
                 Err(error) => self.error(value.line, &format!("{key}: {error}")),
             }
         }
         for field in kind
-            .fields()
+            .settings()
             .iter()
             .filter(|field| !object.lines.contains_key(field.name))
         {

@@ -6,7 +6,6 @@
 mod cluster;
 mod execute;
 mod files;
-mod kinds;
 mod object;
 mod plan;
 mod requests;

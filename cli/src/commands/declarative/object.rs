@@ -6,8 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 use stor_api::objects::{LOCALITY_PROPERTY, SCHEDULE_PROPERTY};
-
-use super::kinds::{Field, Kind};
+use stor_input::settings::{Kind, Setting};
 
 /// Objects by kind and [`Object::id`].
 pub(super) type Objects = BTreeMap<(Kind, String), Object>;
@@ -67,8 +66,8 @@ impl Object {
 
     /// Whether a field has a value other than its default.
     pub(super) fn has(&self, name: &str) -> bool {
-        let is_default = |field: &Field| field.name == name && field.default_value() == *self.get(name);
-        self.values.contains_key(name) && !self.kind.fields().iter().any(is_default)
+        let is_default = |field: &Setting| field.name == name && field.default_value() == *self.get(name);
+        self.values.contains_key(name) && !self.kind.settings().iter().any(is_default)
     }
 
     /// The name, or `POOL@NODE`.
@@ -102,7 +101,7 @@ impl Object {
     /// The objects that this one needs: the field, the kind and the name.
     pub(super) fn references(&self) -> Vec<(&'static str, Kind, &str)> {
         let mut found = Vec::new();
-        for field in self.kind.fields() {
+        for field in self.kind.settings() {
             if let Some(kind) = field.refers_to {
                 found.extend(
                     self.texts(field.name)
@@ -139,8 +138,8 @@ pub(super) fn inherited(objects: &Objects, volume: &Object, name: &str) -> Value
     if let Some(class) = find(objects, Kind::Class, volume.text("class")) {
         return class.get(name).clone();
     }
-    let field = Kind::Class.fields().iter().find(|field| field.name == name);
-    field.map(Field::default_value).unwrap_or_default()
+    let field = Kind::Class.settings().iter().find(|field| field.name == name);
+    field.map(Setting::default_value).unwrap_or_default()
 }
 
 /// Whether Stor's own programs maintain a property.

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_input::settings::{Kind, PLACEMENT, Rule, Setting};
 
-use super::kinds::{Field, Kind, PLACEMENT, Rule};
 use super::object::{Object, Objects, all, find, inherited, is_internal};
+use super::value;
 
 /// An object to create or update.
 #[derive(Debug)]
@@ -17,7 +18,7 @@ pub(super) struct Change<'a> {
     pub(super) wanted: &'a Object,
     pub(super) current: Option<&'a Object>,
     /// The fields that differ from the current object, or from the defaults.
-    pub(super) fields: Vec<&'static Field>,
+    pub(super) fields: Vec<&'static Setting>,
 }
 
 /// All changes, in the order of their kinds.
@@ -37,7 +38,7 @@ impl<'a> Plan<'a> {
             let current = cluster.get(key);
             let fields = wanted
                 .kind
-                .fields()
+                .settings()
                 .iter()
                 .filter(|field| differs(field, wanted, current));
             let change = Change {
@@ -89,7 +90,7 @@ impl<'a> Plan<'a> {
 /// The number and the total size of the volumes of each tenant.
 type Usage<'a> = BTreeMap<&'a str, (u64, u64)>;
 
-fn differs(field: &Field, wanted: &Object, current: Option<&Object>) -> bool {
+fn differs(field: &Setting, wanted: &Object, current: Option<&Object>) -> bool {
     let name = field.name;
     match current {
         _ if field.rule == Rule::Local || !wanted.values.contains_key(name) => false,
@@ -137,7 +138,10 @@ impl Change<'_> {
         }
         for field in &self.fields {
             let name = field.name;
-            let (old, new) = (field.ty.show(current.get(name)), field.ty.show(wanted.get(name)));
+            let (old, new) = (
+                value::show(field.ty, current.get(name)),
+                value::show(field.ty, wanted.get(name)),
+            );
             if field.rule == Rule::Fixed {
                 refuse(
                     name,
@@ -240,21 +244,21 @@ impl Change<'_> {
     pub(super) fn describe(&self) -> String {
         let mark = if self.current.is_some() { '~' } else { '+' };
         let mut text = format!("{mark} {}\n", self.wanted);
-        for Field { name, ty, .. } in self.fields.iter().filter(|field| field.name != "name") {
+        for Setting { name, ty, .. } in self.fields.iter().filter(|field| field.name != "name") {
             let old = self
                 .current
-                .map(|current| format!("{} -> ", ty.show(current.get(name))));
+                .map(|current| format!("{} -> ", value::show(*ty, current.get(name))));
             text.extend([format!(
                 "    {name}: {}{}\n",
                 old.unwrap_or_default(),
-                ty.show(self.wanted.get(name))
+                value::show(*ty, self.wanted.get(name))
             )]);
         }
         text
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let fields = self.fields.iter().map(|Field { name, .. }| {
+        let fields = self.fields.iter().map(|Setting { name, .. }| {
             let old = self.current.map(|current| current.get(name));
             json!({"field": name, "from": old, "to": self.wanted.get(name)})
         });

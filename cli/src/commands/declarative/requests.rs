@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 use stor_api::calls::{Call, Method};
+use stor_input::settings::{Kind, Rule, Setting};
 
-use super::kinds::{Field, Kind, Rule};
 use super::object::{Objects, inherited};
 use super::plan::Change;
 
@@ -43,8 +43,8 @@ pub(super) fn of(change: &Change<'_>, result: &Objects, secrets: Map<String, Val
         path: format!("{}/{action}", wanted.path()),
         body,
     };
-    let body_of = |select: &dyn Fn(&Field) -> bool| -> Map<String, Value> {
-        let fields = wanted.kind.fields().iter().filter(|field| select(field));
+    let body_of = |select: &dyn Fn(&Setting) -> bool| -> Map<String, Value> {
+        let fields = wanted.kind.settings().iter().filter(|field| select(field));
         fields
             .map(|field| (field.request_key().to_owned(), wanted.get(field.name).clone()))
             .collect()

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 use stor_encryption::{DataKey, Passphrase};
+use stor_input::settings::Kind;
 use stor_input::{credentials, text};
 
-use super::kinds::Kind;
 use super::object::Object;
 use super::plan::Change;
 use crate::commands::remote::access;

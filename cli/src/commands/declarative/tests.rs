@@ -1,12 +1,11 @@
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
+use stor_input::settings::{Kind, Omitted, Setting, Type};
 
 use super::files::Loader;
-use super::kinds::{Field, Kind, Omitted};
 use super::object::Objects;
 use super::plan::Plan;
-use super::value::Type;
 use super::{cluster, requests, secrets};
 
 const MANUAL: &str = include_str!("../../../../docs/admin/declarative.md");
@@ -173,7 +172,7 @@ fn a_moving_replica_counts_once() {
 }
 
 /// The description is the field's row in the manual, which must therefore have one.
-fn field_schema(kind: Kind, field: &Field) -> Value {
+fn field_schema(kind: Kind, field: &Setting) -> Value {
     let mut schema = match field.ty {
         Type::Text | Type::Checked(_) => json!({"type": "string"}),
         Type::Choice(words) => json!({"enum": words}),
@@ -205,7 +204,7 @@ fn field_schema(kind: Kind, field: &Field) -> Value {
 fn the_schema_and_the_manual_match_the_tables() {
     let mut sections = Map::new();
     for kind in Kind::ALL {
-        let fields = kind.fields().iter();
+        let fields = kind.settings().iter();
         let required = fields.clone().filter(|field| field.omitted == Omitted::Error);
         let item = json!({
             "type": "object",

@@ -1,10 +1,11 @@
 //! The actions on remotes, backups and backup jobs.
 
 use serde_json::{Map, Value, json};
+use stor_input::settings::Kind::Remote;
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{List, NameFrom, Number, Pem, Query, Rate, Repeat, Secret, Switch, Text, YesNo};
-use super::field::{Field, fixed, optional, required};
+use super::field::Kind::{NameFrom, Number, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
+use super::field::{Field, fixed, optional, required, setting};
 
 const ON_BACKUPS: Action = Action {
     page: "/ui/backups",
@@ -44,6 +45,8 @@ const REMOTE: Field = required(
     "choose a remote",
 );
 const TENANT: Field = required("tenant", "Tenant", NameFrom("/tenants"), "", "choose a tenant");
+/// Its URL can contain a password.
+const PROXY: Field = setting(Remote, "proxy").entered_as(Secret);
 const SESSION_TOKEN: Field = optional("session_token", "Session token", Secret, "", "");
 
 /// Moves the parts of the access key into the object `credentials`.
@@ -88,28 +91,16 @@ pub(super) const ACTIONS: &[Action] = &[
         request: "POST /remotes",
         command: "remote create {name} {url}",
         fields: &[
-            required("name", "Name", Text, "", "offsite"),
-            required("url", "URL", Text, "", "s3://BUCKET/PREFIX or file:///PATH"),
-            optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3"),
-            optional("region", "Region", Text, "--region", "us-east-1"),
-            optional("proxy", "Proxy URL", Secret, "--proxy-file", "none"),
-            optional(
-                "virtual_hosted",
-                "Put the bucket into the host name",
-                Switch,
-                "--virtual-hosted",
-                "",
-            ),
+            setting(Remote, "name"),
+            setting(Remote, "url"),
+            setting(Remote, "endpoint"),
+            setting(Remote, "region"),
+            PROXY,
+            setting(Remote, "virtual_hosted"),
             optional("access_key_id", "Access key ID", Secret, "--credentials-file", ""),
             optional("secret_access_key", "Secret access key", Secret, "", ""),
             SESSION_TOKEN,
-            optional(
-                "instance_credentials",
-                "Use the credentials of each node's cloud instance",
-                Switch,
-                "--instance-credentials",
-                "",
-            ),
+            setting(Remote, "instance_credentials"),
             optional(
                 "passphrase",
                 "Passphrase",
@@ -125,14 +116,8 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--endpoint-ca-file",
                 "the system's",
             ),
-            optional(
-                "max_bytes_per_second",
-                "Bandwidth limit of each node",
-                Rate,
-                "--bandwidth-limit",
-                "none",
-            ),
-            optional("tenants", "Tenants", List, "--tenant", "none"),
+            setting(Remote, "bandwidth_limit"),
+            setting(Remote, "tenants"),
         ],
         body: nest_credentials,
         ..ON_BACKUPS
@@ -159,9 +144,8 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "remote set {remote}",
         current: "/remotes/{remote}",
         fields: &[
-            optional("endpoint", "Endpoint", Text, "--endpoint", "Amazon S3")
-                .reset_by("\"\"", "--endpoint ''"),
-            optional("region", "Region", Text, "--region", "us-east-1").reset_by("\"\"", "--region ''"),
+            setting(Remote, "endpoint"),
+            setting(Remote, "region"),
             optional(
                 "ca_certificates",
                 "CA certificates of the endpoint",
@@ -176,15 +160,12 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--no-endpoint-ca",
                 "",
             ),
-            optional("proxy", "Proxy URL", Secret, "--proxy-file", "unchanged"),
+            Field {
+                hint: "unchanged",
+                ..PROXY
+            },
             optional("no_proxy", "Use no proxy", Switch, "--proxy ''", ""),
-            optional(
-                "virtual_hosted",
-                "Put the bucket into the host name",
-                YesNo,
-                "--virtual-hosted",
-                "",
-            ),
+            setting(Remote, "virtual_hosted").entered_as(YesNo),
         ],
         body: reset_settings,
         ..REMOTE_CHANGE
@@ -196,14 +177,10 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "The limit applies to each storage node. 0 removes it.",
         command: "remote set {remote}",
         current: "/remotes/{remote}",
-        fields: &[optional(
-            "max_bytes_per_second",
-            "Bandwidth limit",
-            Rate,
-            "--bandwidth-limit",
-            "none",
-        )
-        .reset_by("0", "--bandwidth-limit 0")],
+        fields: &[Field {
+            label: "Bandwidth limit",
+            ..setting(Remote, "bandwidth_limit")
+        }],
         ..REMOTE_CHANGE
     },
     Action {

@@ -1,8 +1,10 @@
 //! The actions on classes, and the I/O ceilings of classes and tenants.
 
+use stor_input::settings::Kind::Class;
+
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{List, NameFrom, Number, OneOf, Rate, Text};
-use super::field::{Field, optional, required};
+use super::field::Kind::{NameFrom, OneOf};
+use super::field::{Field, setting};
 
 const ON_CLASSES: Action = Action {
     page: "/ui/classes",
@@ -11,85 +13,23 @@ const ON_CLASSES: Action = Action {
 const SET_CEILING: Action = Action {
     label: "Set ceiling",
     description: "The ceiling applies to each volume, whatever its own limits are.",
-    fields: &[
-        optional("iops", "IOPS", Number, "--max-iops", "no ceiling")
-            .at("/ceiling/iops")
-            .reset_by("0", "--max-iops 0"),
-        optional(
-            "bytes_per_second",
-            "Bandwidth per second",
-            Rate,
-            "--max-bandwidth",
-            "no ceiling",
-        )
-        .at("/ceiling/bytes_per_second")
-        .reset_by("0", "--max-bandwidth 0"),
-    ],
+    fields: &[setting(Class, "max_iops"), setting(Class, "max_bandwidth")],
     replaces_all: true,
     ..DEFAULTS
 };
 /// The name, and then the settings.
 const FIELDS: &[Field] = &[
-    required("name", "Name", Text, "", "gold"),
-    optional("replicas", "Replicas", Number, "--replicas", "2").reset_by("2", "--replicas 2"),
-    optional("pool", "Pool", NameFrom("/pools"), "--pool", "any").reset_by("\"\"", "--pool ''"),
-    optional("tags", "Pool tags", List, "--tag", "none").reset_by("[]", "--no-tags"),
-    optional(
-        "spread",
-        "Spread over node property",
-        Text,
-        "--spread",
-        "none; for example zone",
-    )
-    .reset_by("\"\"", "--spread ''"),
-    optional(
-        "together",
-        "Keep together by node property",
-        Text,
-        "--together",
-        "none",
-    )
-    .reset_by("\"\"", "--together ''"),
-    optional(
-        "transport",
-        "Transport",
-        OneOf(&stor_api::name::TransportKind::NAMES),
-        "--transport",
-        "best available",
-    )
-    .reset_by("\"\"", "--transport ''"),
-    optional(
-        "scrub_days",
-        "Days between scrubs",
-        Number,
-        "--scrub-days",
-        "the cluster's setting",
-    )
-    .reset_by("null", "--scrub-days ''"),
-    optional(
-        "sector_size",
-        "Sector size in bytes",
-        Number,
-        "--sector-size",
-        "512, or 4096 by default",
-    )
-    .reset_by("4096", "--sector-size 4096"),
-    optional(
-        "checksums",
-        "Checksums",
-        OneOf(&["on", "off"]),
-        "--checksums",
-        "on by default",
-    )
-    .reset_by("\"on\"", "--checksums on"),
-    optional(
-        "locality",
-        "Move a replica to the node that uses the volume",
-        OneOf(&["best-effort", "off"]),
-        "--locality",
-        "off by default",
-    )
-    .reset_by("\"off\"", "--locality off"),
+    setting(Class, "name"),
+    setting(Class, "replicas"),
+    setting(Class, "pool").entered_as(NameFrom("/pools")),
+    setting(Class, "tags"),
+    setting(Class, "spread"),
+    setting(Class, "together"),
+    setting(Class, "transport"),
+    setting(Class, "scrub_days"),
+    setting(Class, "sector_size"),
+    setting(Class, "checksums"),
+    setting(Class, "locality").entered_as(OneOf(&["best-effort", "off"])),
 ];
 
 pub(super) const ACTIONS: &[Action] = &[
@@ -125,7 +65,6 @@ pub(super) const ACTIONS: &[Action] = &[
         request: "DELETE /classes/{class}",
         command: "class delete {class}",
         confirm: Some("{class}"),
-
         ..ON_CLASSES
     },
     Action {

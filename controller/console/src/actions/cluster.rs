@@ -1,8 +1,10 @@
 //! The actions on nodes, pools, tenants, tokens, sessions and controllers.
 
+use stor_input::settings::Kind::Tenant;
+
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
-use super::field::{Field, fixed, optional, required};
+use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Switch, Text};
+use super::field::{Field, fixed, optional, required, setting};
 
 const ON_NODE: Action = Action {
     page: "/ui/nodes/{node}",
@@ -34,32 +36,14 @@ const NODE_FIELDS: &[Field] = &[
 ];
 const POOL_NAME: Field = required("name", "Pool name; use the same on all nodes", Text, "", "main");
 const TAGS: Field = optional("tags", "Tags", List, "--tag", "nvme");
-const QUOTA: Field = optional(
-    "quota_bytes",
-    "Total size of volumes",
-    Size,
-    "--quota",
-    "no limit",
-)
-.reset_by("0", "--quota 0");
-const MAX_VOLUMES: Field = optional(
-    "quota_volumes",
-    "Number of volumes",
-    Number,
-    "--volumes",
-    "no limit",
-)
-.reset_by("0", "--volumes 0");
-const MAX_SNAPSHOTS: Field = optional(
-    "quota_snapshots",
-    "Number of snapshots",
-    Number,
-    "--snapshots",
-    "no limit",
-)
-.reset_by("0", "--snapshots 0");
-const POOLS: Field =
-    optional("pools", "Pools for new volumes", List, "--pool", "all").reset_by("[]", "--all-pools");
+/// The name, and then the settings.
+const TENANT_FIELDS: &[Field] = &[
+    setting(Tenant, "name"),
+    setting(Tenant, "quota"),
+    setting(Tenant, "quota_volumes"),
+    setting(Tenant, "quota_snapshots"),
+    setting(Tenant, "pools"),
+];
 const DAYS: Field = optional("days", "Days until it expires", Number, "--days", "never");
 
 pub(super) const ACTIONS: &[Action] = &[
@@ -245,13 +229,7 @@ pub(super) const ACTIONS: &[Action] = &[
         operation: "tenants_create",
         request: "POST /tenants",
         command: "tenant create {name}",
-        fields: &[
-            required("name", "Name", Text, "", "kc1"),
-            QUOTA,
-            MAX_VOLUMES,
-            MAX_SNAPSHOTS,
-            POOLS,
-        ],
+        fields: TENANT_FIELDS,
         page: "/ui/tenants",
         ..DEFAULTS
     },
@@ -263,7 +241,7 @@ pub(super) const ACTIONS: &[Action] = &[
         operation: "tenants_set",
         request: "PATCH /tenants/{tenant}",
         command: "tenant set {tenant}",
-        fields: &[QUOTA, MAX_VOLUMES, MAX_SNAPSHOTS, POOLS],
+        fields: TENANT_FIELDS.split_at(1).1,
         current: "/tenants/{tenant}",
         page: "/ui/tenants",
         ..DEFAULTS

@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 use stor_api::calls::Call;
+use stor_input::settings::exact_size;
 
 use super::definition::{Action, fill_path};
 use super::field::{Field, Kind};
@@ -45,10 +46,10 @@ pub(super) async fn call(session: &Session, action: &Action, params: &Params) ->
 
 /// The field's value in `object`, as a user would type it.
 fn current_text(field: &Field, object: &Value) -> String {
-    let value = match field.pointer {
-        "" => object.get(field.name),
-        pointer => object.pointer(pointer),
-    };
+    let value = field
+        .path
+        .split('/')
+        .try_fold(object, |value, key| value.get(key));
     match (value.unwrap_or(&Value::Null), field.kind) {
         (Value::Bool(true), _) => "yes".to_owned(),
         (Value::Bool(false), _) | (_, Kind::YesNo) => "no".to_owned(),
@@ -83,14 +84,6 @@ fn current_text(field: &Field, object: &Value) -> String {
             pairs.collect::<Vec<_>>().join(separator)
         }
     }
-}
-
-/// A size in the largest unit that needs no rounding.
-fn exact_size(bytes: u64) -> String {
-    let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
-    let unit = units.find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift);
-    let (shift, unit): (u32, _) = unit.unwrap_or((0, "B"));
-    format!("{}{unit}", bytes >> shift)
 }
 
 #[cfg(test)]

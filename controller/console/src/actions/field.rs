@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use stor_api::size;
 use stor_input::property;
+use stor_input::settings::{self, Omitted, Type};
 
 use crate::params::Params;
 
@@ -60,10 +61,12 @@ pub(super) struct Field {
     pub(super) is_required: bool,
     /// An example, or the default.
     pub(super) hint: &'static str,
-    /// In an edit form, the JSON pointer to the current value. Empty if that has the field's name.
-    pub(super) pointer: &'static str,
-    /// The JSON value and the arguments that reset the setting when the user empties the field.
-    pub(super) reset: Option<(&'static str, &'static str)>,
+    /// In an edit form, the path of the current value, such as `limits/iops`.
+    pub(super) path: &'static str,
+    /// The JSON value that resets the setting when the user empties the field.
+    pub(super) reset: Option<&'static str>,
+    /// The arguments of `storctl` for that, unless they are the flag with that value.
+    pub(super) reset_flag: Option<&'static str>,
 }
 
 pub(super) const fn optional(
@@ -80,8 +83,9 @@ pub(super) const fn optional(
         flag,
         is_required: false,
         hint,
-        pointer: "",
+        path: name,
         reset: None,
+        reset_flag: None,
     }
 }
 
@@ -95,6 +99,42 @@ pub(super) const fn required(
     Field {
         is_required: true,
         ..optional(name, label, kind, flag, hint)
+    }
+}
+
+/// The field for a setting that the cluster stores.
+pub(super) const fn setting(of: settings::Kind, name: &str) -> Field {
+    let setting = of.setting(name);
+    let kind = match setting.ty {
+        Type::Text | Type::Checked(_) => Kind::Text,
+        Type::Choice(words) => Kind::OneOf(words),
+        Type::Flag => Kind::Switch,
+        Type::Switch => Kind::OneOf(&["on", "off"]),
+        Type::Count(..) | Type::SectorSize | Type::Millis => Kind::Number,
+        Type::Factor => Kind::Factor,
+        Type::Size | Type::VolumeSize => Kind::Size,
+        Type::Rate => Kind::Rate,
+        Type::Set => Kind::List,
+        Type::Properties => Kind::Properties,
+    };
+    let is_required = matches!(setting.omitted, Omitted::Error);
+    let can_be_empty = !is_required && !matches!(setting.ty, Type::Flag);
+    Field {
+        is_required,
+        path: setting.path,
+        reset: if can_be_empty {
+            Some(setting.default_json())
+        } else {
+            None
+        },
+        reset_flag: setting.reset_flag,
+        ..optional(
+            setting.request_key(),
+            setting.label,
+            kind,
+            setting.flag,
+            setting.hint,
+        )
     }
 }
 
@@ -144,14 +184,25 @@ fn property_changes(old: &str, new: &str) -> Result<BTreeMap<String, String>, St
 }
 
 impl Field {
-    pub(super) const fn at(self, pointer: &'static str) -> Self {
-        Self { pointer, ..self }
+    pub(super) const fn at(self, path: &'static str) -> Self {
+        Self { path, ..self }
+    }
+
+    pub(super) const fn entered_as(self, kind: Kind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(super) const fn reset_to(self, json: &'static str) -> Self {
+        Self {
+            reset: Some(json),
+            ..self
+        }
     }
 
     pub(super) const fn reset_by(self, json: &'static str, arguments: &'static str) -> Self {
         Self {
-            reset: Some((json, arguments)),
-            ..self
+            reset_flag: Some(arguments),
+            ..self.reset_to(json)
         }
     }
 
@@ -186,7 +237,7 @@ impl Field {
             (_, Kind::Repeat(_)) => Ok(None),
             _ if !self.is_changed(params) => Ok(None),
             ("", kind) if !matches!(kind, Kind::PropertyLines) => {
-                let (json, _) = self.reset.ok_or("this setting cannot be empty")?;
+                let json = self.reset.ok_or("this setting cannot be empty")?;
                 serde_json::from_str(json)
                     .map(Some)
                     .map_err(|error| error.to_string())
@@ -208,7 +259,12 @@ impl Field {
                     .map(|(key, value)| format!("{key}={}", value.replace(',', r"\,")));
                 return pairs.map(|pair| format!("{flag} {}", quote(&pair))).collect();
             }
-            ("", _) if !self.is_required => self.reset.unwrap_or_default().1.to_owned(),
+            ("", _) if !self.is_required => match (self.reset_flag, self.reset) {
+                (Some(arguments), _) => arguments.to_owned(),
+                (None, Some(r#""""# | "null")) => format!("{flag} ''"),
+                (None, Some(json)) => format!("{flag} {}", json.trim_matches('"')),
+                (None, None) => String::new(),
+            },
             ("no", Kind::YesNo) => format!("--no-{}", flag.trim_start_matches('-')),
             (_, Kind::Switch | Kind::QuerySwitch | Kind::YesNo) => flag.to_owned(),
             (_, Kind::Secret | Kind::Pem) => format!("{flag} FILE"),

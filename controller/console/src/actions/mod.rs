@@ -192,7 +192,8 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
 #[cfg(test)]
 mod tests {
     use axum::http::Method;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use stor_input::settings::{Kind, Rule, Setting};
 
     use super::*;
 
@@ -237,6 +238,40 @@ mod tests {
                 "{}",
                 action.id
             );
+        }
+    }
+
+    /// The schema of `key` in an object, or of the elements of an array.
+    fn member<'a>(document: &'a Value, schema: &'a Value, key: &str) -> Option<&'a Value> {
+        let target = schema["$ref"]
+            .as_str()
+            .and_then(|name| document.pointer(&name[1..]));
+        let parts = ["allOf", "oneOf"]
+            .into_iter()
+            .filter_map(|kind| schema[kind].as_array())
+            .flatten();
+        let mut others = parts.chain(target).chain(schema.get("items"));
+        schema["properties"]
+            .get(key)
+            .or_else(|| others.find_map(|part| member(document, part, key)))
+    }
+
+    #[test]
+    fn every_stored_setting_is_in_the_openapi_document() {
+        let document = stor_rest::openapi();
+        for kind in Kind::ALL {
+            let list = &document["paths"][format!("/api/v1/{}", kind.section())]["get"];
+            let page = &list["responses"]["200"]["content"]["application/json"]["schema"];
+            let object = member(&document, page, "items").unwrap();
+            // A pool reports its thin pool in `dir`.
+            let is_reported = |one: &&Setting| one.rule != Rule::Local && one.name != "lvm_thin";
+            for setting in kind.settings().iter().filter(is_reported) {
+                let found = setting
+                    .path
+                    .split('/')
+                    .try_fold(object, |schema, key| member(&document, schema, key));
+                assert!(found.is_some(), "{kind:?} has no {}", setting.path);
+            }
         }
     }
 

@@ -1,10 +1,11 @@
 //! The actions on schedules.
 
 use serde_json::json;
+use stor_input::settings::Kind::Schedule;
 
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{NameFrom, Number, Properties, Switch, Text, YesNo};
-use super::field::{Field, optional, required};
+use super::field::Kind::{NameFrom, YesNo};
+use super::field::{Field, setting};
 
 const CHANGE: Action = Action {
     operation: "schedules_set",
@@ -12,49 +13,7 @@ const CHANGE: Action = Action {
     page: "/ui/schedules/{schedule}",
     ..DEFAULTS
 };
-const CRON: Field = required("cron", "Cron expression", Text, "--cron", "0 2 * * *");
-const TIME_ZONE: Field = optional(
-    "time_zone",
-    "Time zone",
-    Text,
-    "--time-zone",
-    "UTC, or a name such as Europe/Vienna",
-);
-const VOLUME: Field = optional("volume", "Volume", Text, "--volume", "db1");
-const CLASS: Field = optional("class", "Class", NameFrom("/classes"), "--class", "none");
-const SELECTOR: Field = optional(
-    "selector",
-    "Volume properties",
-    Properties,
-    "--selector",
-    "tier=db",
-);
-const FREEZE: Field = optional("freeze", "Freeze mounted file systems", Switch, "--freeze", "");
-const GROUP: Field = optional(
-    "group",
-    "Capture all volumes at one instant",
-    Switch,
-    "--group",
-    "",
-);
-const KEEP: Field = optional("keep", "Newest to keep", Number, "--keep", "0");
-const KEEP_DAILY: Field = optional("keep_daily", "Daily to keep", Number, "--keep-daily", "0");
-const KEEP_WEEKLY: Field = optional("keep_weekly", "Weekly to keep", Number, "--keep-weekly", "0");
-const KEEP_MONTHLY: Field = optional("keep_monthly", "Monthly to keep", Number, "--keep-monthly", "0");
-const VERIFY_EVERY: Field = optional(
-    "verify_every",
-    "Verify the backups of every Nth run",
-    Number,
-    "--verify-every",
-    "never",
-);
-const FULL_EVERY: Field = optional(
-    "full_every",
-    "Read all data in every Nth run",
-    Number,
-    "--full-every",
-    "never",
-);
+const CLASS: Field = setting(Schedule, "class").entered_as(NameFrom("/classes"));
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -67,34 +26,22 @@ pub(super) const ACTIONS: &[Action] = &[
         request: "POST /schedules",
         command: "schedule create {name}",
         fields: &[
-            required("name", "Name", Text, "", "nightly"),
-            CRON,
-            TIME_ZONE,
-            VOLUME,
+            setting(Schedule, "name"),
+            setting(Schedule, "cron"),
+            setting(Schedule, "time_zone"),
+            setting(Schedule, "volume"),
             CLASS,
-            SELECTOR,
-            optional(
-                "catalogue",
-                "Back up the catalogue; the remote must have a passphrase",
-                Switch,
-                "--catalogue",
-                "",
-            ),
-            optional(
-                "remote",
-                "Remote",
-                NameFrom("/remotes"),
-                "--remote",
-                "none: snapshots only",
-            ),
-            FREEZE,
-            GROUP,
-            KEEP,
-            KEEP_DAILY,
-            KEEP_WEEKLY,
-            KEEP_MONTHLY,
-            VERIFY_EVERY,
-            FULL_EVERY,
+            setting(Schedule, "selector"),
+            setting(Schedule, "catalogue"),
+            setting(Schedule, "remote").entered_as(NameFrom("/remotes")),
+            setting(Schedule, "freeze"),
+            setting(Schedule, "group"),
+            setting(Schedule, "keep"),
+            setting(Schedule, "keep_daily"),
+            setting(Schedule, "keep_weekly"),
+            setting(Schedule, "keep_monthly"),
+            setting(Schedule, "verify_every"),
+            setting(Schedule, "full_every"),
         ],
         page: "/ui/schedules",
         ..DEFAULTS
@@ -121,24 +68,21 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[
             Field {
                 is_required: false,
-                ..CRON
+                ..setting(Schedule, "cron")
             },
-            TIME_ZONE.reset_by("\"UTC\"", "--time-zone UTC"),
+            setting(Schedule, "time_zone"),
             // A new target replaces the old one, which needs no reset.
-            VOLUME.at("/target/volume").reset_by("null", ""),
-            CLASS.at("/target/class").reset_by("null", ""),
-            SELECTOR.at("/target/selector").reset_by("{}", ""),
-            Field {
-                kind: YesNo,
-                ..FREEZE
-            },
-            Field { kind: YesNo, ..GROUP },
-            KEEP.reset_by("0", "--keep 0"),
-            KEEP_DAILY.reset_by("0", "--keep-daily 0"),
-            KEEP_WEEKLY.reset_by("0", "--keep-weekly 0"),
-            KEEP_MONTHLY.reset_by("0", "--keep-monthly 0"),
-            VERIFY_EVERY.reset_by("0", "--verify-every 0"),
-            FULL_EVERY.reset_by("0", "--full-every 0"),
+            setting(Schedule, "volume").reset_by("null", ""),
+            CLASS.reset_by("null", ""),
+            setting(Schedule, "selector").reset_by("{}", ""),
+            setting(Schedule, "freeze").entered_as(YesNo),
+            setting(Schedule, "group").entered_as(YesNo),
+            setting(Schedule, "keep"),
+            setting(Schedule, "keep_daily"),
+            setting(Schedule, "keep_weekly"),
+            setting(Schedule, "keep_monthly"),
+            setting(Schedule, "verify_every"),
+            setting(Schedule, "full_every"),
         ],
         ..CHANGE
     },

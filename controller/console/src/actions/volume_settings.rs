@@ -58,7 +58,7 @@ pub(super) const ACTIONS: &[Action] = &[
             "--checksums",
             "choose a setting",
         )
-        .at("/checksums/state")],
+        .at("checksums/state")],
         ..CHANGE
     },
     Action {
@@ -68,8 +68,8 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "0 removes a limit. A lower ceiling of the class or the tenant still applies.",
         fields: &[
             optional("iops", "IOPS", Number, "--iops", "no limit")
-                .at("/limits/iops")
-                .reset_by("0", "--iops 0"),
+                .at("limits/iops")
+                .reset_to("0"),
             optional(
                 "bytes_per_second",
                 "Bandwidth per second",
@@ -77,8 +77,8 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--bandwidth",
                 "no limit",
             )
-            .at("/limits/bytes_per_second")
-            .reset_by("0", "--bandwidth 0"),
+            .at("limits/bytes_per_second")
+            .reset_to("0"),
         ],
         replaces_all: true,
         body: |limits| serde_json::json!({"limits": limits}),

@@ -1,18 +1,17 @@
-//! The kinds of objects and their fields. Parsing, dumps, comparison and the JSON schema follow these tables.
+//! The settings of each kind of object. `storctl apply`, its JSON schema and the console's forms follow these
+//! tables.
 
 use serde_json::Value;
-use stor_api::name::TransportKind;
 
-use super::value::Type::{
-    self, Checked, Choice, Count, Factor, Flag, Millis, Properties, Rate, SectorSize, Set, Size, Switch,
-    Text, VolumeSize,
-};
-use crate::parse;
-use Rule::{Fixed, Later, Local, Rising};
+mod tables;
+
+pub use tables::PLACEMENT;
+use tables::{CLASS, NODE, POOL, REMOTE, SCHEDULE, TENANT, VOLUME};
 
 /// A kind of object, in the order of creation. Remotes come early, because only their creation tests the secrets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+#[expect(missing_docs, reason = "the variants are the nouns of `storctl`")]
+pub enum Kind {
     Tenant,
     Remote,
     Node,
@@ -23,7 +22,8 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 7] = [
+    /// All kinds, in order.
+    pub const ALL: [Self; 7] = [
         Self::Tenant,
         Self::Remote,
         Self::Node,
@@ -33,7 +33,7 @@ impl Kind {
         Self::Schedule,
     ];
 
-    fn row(self) -> (&'static str, &'static str, &'static [Field]) {
+    const fn row(self) -> (&'static str, &'static str, &'static [Setting]) {
         match self {
             Self::Tenant => ("tenant", "tenants", TENANT),
             Self::Remote => ("remote", "remotes", REMOTE),
@@ -45,23 +45,71 @@ impl Kind {
         }
     }
 
-    pub(super) fn noun(self) -> &'static str {
+    /// The noun of `storctl`.
+    pub fn noun(self) -> &'static str {
         self.row().0
     }
 
     /// The key in a file, and the collection in the API.
-    pub(super) fn section(self) -> &'static str {
+    pub fn section(self) -> &'static str {
         self.row().1
     }
 
-    pub(super) fn fields(self) -> &'static [Field] {
+    /// The table of this kind. It starts with the name.
+    pub const fn settings(self) -> &'static [Setting] {
         self.row().2
+    }
+
+    /// The setting of this name. In a constant, an unknown name is a compile error.
+    #[expect(clippy::panic, reason = "only constants call it")]
+    pub const fn setting(self, name: &str) -> &'static Setting {
+        let mut rest = self.settings();
+        while let [setting, others @ ..] = rest {
+            if setting.name.eq_ignore_ascii_case(name) {
+                return setting;
+            }
+            rest = others;
+        }
+        panic!("unknown setting")
     }
 }
 
-/// How a field reaches the cluster.
+/// The type of a setting.
+#[derive(Clone, Copy, Debug)]
+pub enum Type {
+    /// Any text.
+    Text,
+    /// Text that a function checks and normalizes.
+    Checked(fn(&str) -> Result<String, String>),
+    /// One of these words.
+    Choice(&'static [&'static str]),
+    /// True or false.
+    Flag,
+    /// A flag that the API spells `on` or `off`.
+    Switch,
+    /// A whole number between two inclusive bounds.
+    Count(u64, u64),
+    /// A factor of overprovisioning.
+    Factor,
+    /// Bytes.
+    Size,
+    /// Bytes, within the limits of a volume.
+    VolumeSize,
+    /// 512 or 4096 bytes.
+    SectorSize,
+    /// Bytes per second.
+    Rate,
+    /// A duration in milliseconds.
+    Millis,
+    /// A list whose order does not matter.
+    Set,
+    /// Keys with their values.
+    Properties,
+}
+
+/// How a setting reaches the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rule {
+pub enum Rule {
     /// It is set at creation, and can change.
     Mutable,
     /// It can only increase, because a lower value deletes data.
@@ -74,32 +122,46 @@ pub(super) enum Rule {
     Local,
 }
 
-/// What it means that a file omits a field.
+/// What it means that a file omits a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Omitted {
+pub enum Omitted {
+    /// The setting takes its default.
     Default,
     /// An existing object keeps its value, and the cluster chooses that of a new one.
     Kept,
+    /// The file is refused.
     Error,
 }
 
 /// A setting of an object.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Field {
-    pub(super) name: &'static str,
-    pub(super) ty: Type,
+pub struct Setting {
+    /// The key in a file.
+    pub name: &'static str,
+    /// The type of its values.
+    pub ty: Type,
     /// The path in the API's object. Its last segment is the key in requests.
-    pub(super) path: &'static str,
-    pub(super) rule: Rule,
-    pub(super) omitted: Omitted,
+    pub path: &'static str,
+    /// Whether it can change.
+    pub rule: Rule,
+    /// What a file without it means.
+    pub omitted: Omitted,
     /// The kind of object that the value must name.
-    pub(super) refers_to: Option<Kind>,
+    pub refers_to: Option<Kind>,
     /// JSON, unless the default is the empty value of the type.
     default: Option<&'static str>,
+    /// The flag of `storctl`. Empty for an argument, and for a setting that no form shows.
+    pub flag: &'static str,
+    /// The label in a form.
+    pub label: &'static str,
+    /// An example in a form, or the default.
+    pub hint: &'static str,
+    /// The flag of `storctl` that resets the setting, if its own flag cannot.
+    pub reset_flag: Option<&'static str>,
 }
 
-const fn field(name: &'static str, ty: Type) -> Field {
-    Field {
+const fn setting(name: &'static str, ty: Type) -> Setting {
+    Setting {
         name,
         ty,
         path: name,
@@ -107,10 +169,14 @@ const fn field(name: &'static str, ty: Type) -> Field {
         omitted: Omitted::Default,
         refers_to: None,
         default: None,
+        flag: "",
+        label: "",
+        hint: "",
+        reset_flag: None,
     }
 }
 
-impl Field {
+impl Setting {
     const fn at(self, path: &'static str) -> Self {
         Self { path, ..self }
     }
@@ -139,146 +205,54 @@ impl Field {
         self
     }
 
-    /// The value that the API omits, and with which a request resets the field.
-    pub(super) fn default_value(&self) -> Value {
-        self.default
-            .and_then(|json| json.parse().ok())
-            .unwrap_or_else(|| self.ty.empty())
+    const fn form(self, flag: &'static str, label: &'static str, hint: &'static str) -> Self {
+        Self {
+            flag,
+            label,
+            hint,
+            ..self
+        }
     }
 
-    pub(super) fn request_key(&self) -> &'static str {
-        self.path.rsplit_once('/').map_or(self.path, |(_, key)| key)
+    const fn reset_by(mut self, flag: &'static str) -> Self {
+        self.reset_flag = Some(flag);
+        self
+    }
+
+    /// The value that the API omits, and with which a request resets the setting, as JSON.
+    pub const fn default_json(&self) -> &'static str {
+        match (self.default, self.ty) {
+            (Some(json), _) => json,
+            (None, Type::Text | Type::Checked(_) | Type::Choice(_) | Type::Switch) => r#""""#,
+            (None, Type::Flag) => "false",
+            (None, Type::Set) => "[]",
+            (None, Type::Properties) => "{}",
+            (None, _) => "0",
+        }
+    }
+
+    /// The value of [`Self::default_json`].
+    pub fn default_value(&self) -> Value {
+        self.default_json().parse().unwrap_or_default()
+    }
+
+    /// The key in a request.
+    pub const fn request_key(&self) -> &'static str {
+        let mut before = self.path.as_bytes();
+        while let [rest @ .., last] = before {
+            if *last == b'/' {
+                break;
+            }
+            before = rest;
+        }
+        self.path.split_at(before.len()).1
     }
 }
 
-/// A number that every JSON reader keeps exact.
-const NUMBER: Type = Count(0, (1 << 53) - 1);
-const SHORT: Type = Count(0, 65_535);
-const REPLICAS: Type = Count(1, 8);
-const PROPERTY_KEY: Type = Checked(parse::property_key);
-const DIRECTORY: Type = Checked(|text| Ok(text.trim_end_matches('/').to_owned()));
-const CRON: Type = Checked(|text| Ok(text.split_whitespace().collect::<Vec<_>>().join(" ")));
-const MAX_IOPS: Field = field("max_iops", NUMBER).at("ceiling/iops").is(Later);
-const MAX_BANDWIDTH: Field = field("max_bandwidth", Rate)
-    .at("ceiling/bytes_per_second")
-    .is(Later);
-
-const TENANT: &[Field] = &[
-    field("name", Checked(parse::tenant_name)).required(),
-    field("pools", Set),
-    field("quota", Size).at("quota_bytes"),
-    field("quota_volumes", NUMBER),
-    field("quota_snapshots", NUMBER),
-    MAX_IOPS,
-    MAX_BANDWIDTH,
-];
-
-const REMOTE: &[Field] = &[
-    field("name", Checked(parse::existing)).required(),
-    field("url", Text).is(Fixed).required(),
-    field("endpoint", Text),
-    field("region", Text),
-    field("proxy", Text),
-    field("virtual_hosted", Flag),
-    field("instance_credentials", Flag).is(Fixed),
-    field("encrypted", Flag).is(Fixed),
-    field("bandwidth_limit", Rate).at("max_bytes_per_second"),
-    field("tenants", Set).names(Kind::Tenant),
-    field("credentials_file", Text).is(Local),
-    field("credentials_env", Text).is(Local),
-    field("passphrase_file", Text).is(Local),
-    field("passphrase_env", Text).is(Local),
-    field("endpoint_ca_file", Text).is(Local),
-    field("proxy_file", Text).is(Local),
-];
-
-const NODE: &[Field] = &[
-    field("name", Checked(parse::node_name)).required(),
-    field("properties", Properties).is(Later),
-];
-
-const POOL: &[Field] = &[
-    field("name", Checked(parse::pool_name)).required(),
-    field("node", Checked(parse::node_name))
-        .names(Kind::Node)
-        .required(),
-    field("dir", DIRECTORY).is(Fixed).kept(),
-    field("lvm_thin", Text).is(Fixed).kept(),
-    field("devices", Set).is(Fixed).kept(),
-    field("tags", Set),
-    field("overprovision", Factor).or("20.0"),
-    field("adopt", Flag).is(Local),
-];
-
-const CLASS: &[Field] = &[
-    field("name", Checked(parse::class_name)).required(),
-    field("replicas", REPLICAS).or("2"),
-    field("pool", Checked(parse::pool_name)),
-    field("tags", Set),
-    field("spread", PROPERTY_KEY),
-    field("together", PROPERTY_KEY),
-    field("transport", Choice(&TransportKind::NAMES)),
-    field("scrub_days", SHORT).or("null"),
-    field("sector_size", SectorSize).or("4096"),
-    field("checksums", Switch).or(r#""on""#),
-    field("locality", Choice(&["off", "best-effort"])).or(r#""off""#),
-    field("silence_timeout", Millis)
-        .at("silence_timeout_ms")
-        .or("1500"),
-    field("request_timeout", Millis)
-        .at("request_timeout_ms")
-        .or("10000"),
-    MAX_IOPS,
-    MAX_BANDWIDTH,
-];
-
-const VOLUME: &[Field] = &[
-    field("name", Checked(parse::volume_name)).required(),
-    field("size", VolumeSize).at("size_bytes").is(Rising).required(),
-    field("class", Text).names(Kind::Class).kept(),
-    field("tenant", Text).names(Kind::Tenant).is(Fixed).kept(),
-    field("replicas", REPLICAS).is(Rising).kept(),
-    field("min_in_sync", REPLICAS).kept(),
-    field("pool", Checked(parse::pool_name))
-        .at("rules/pool")
-        .is(Fixed)
-        .kept(),
-    field("tags", Set).at("rules/tags").is(Fixed).kept(),
-    field("spread", PROPERTY_KEY).at("rules/spread").is(Fixed).kept(),
-    field("together", PROPERTY_KEY)
-        .at("rules/together")
-        .is(Fixed)
-        .kept(),
-    field("sector_size", SectorSize).is(Fixed).kept(),
-    field("checksums", Switch).kept(),
-    field("encrypted", Flag).is(Fixed),
-    field("protected", Flag).is(Later).kept(),
-    field("iops", NUMBER).at("limits/iops").is(Later),
-    field("bandwidth", Rate).at("limits/bytes_per_second").is(Later),
-    field("properties", Properties).is(Later),
-    field("key_file", Text).is(Local),
-    field("key_env", Text).is(Local),
-];
-
-const SCHEDULE: &[Field] = &[
-    field("name", Checked(parse::existing)).required(),
-    field("cron", CRON).required(),
-    field("time_zone", Text).or(r#""UTC""#),
-    field("volume", Text).at("target/volume").names(Kind::Volume),
-    field("class", Text).at("target/class").names(Kind::Class),
-    field("selector", Properties).at("target/selector"),
-    field("catalogue", Flag).at("target/catalogue").is(Fixed),
-    field("remote", Text).names(Kind::Remote).is(Fixed),
-    field("keep", SHORT).is(Rising),
-    field("keep_daily", SHORT).is(Rising),
-    field("keep_weekly", SHORT).is(Rising),
-    field("keep_monthly", SHORT).is(Rising),
-    field("freeze", Flag),
-    field("group", Flag),
-    field("verify_every", SHORT),
-    field("full_every", SHORT),
-    field("paused", Flag),
-];
-
-/// The placement rules that a volume has or takes from its class.
-pub(super) const PLACEMENT: [&str; 4] = ["pool", "tags", "spread", "together"];
+/// A size in the largest unit that needs no rounding.
+pub fn exact_size(bytes: u64) -> String {
+    let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
+    let unit = units.find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift);
+    let (shift, unit): (u32, _) = unit.unwrap_or((0, "B"));
+    format!("{}{unit}", bytes >> shift)
+}
