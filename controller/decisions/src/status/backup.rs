@@ -6,7 +6,7 @@ use stor_backup::{Credentials, Entry};
 use stor_catalogue::backup::{Damage, Job};
 use stor_catalogue::{backup as row, remote};
 
-use super::health::check;
+use super::check::check;
 use crate::observed::Observations;
 
 /// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.

@@ -2,7 +2,7 @@
 
 use stor_api::objects::{Check, Severity};
 
-use super::health::check;
+use super::check::check;
 
 /// A node or controller that has not applied the current trust bundle yet.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,7 +7,8 @@ use stor_catalogue::snapshot::Snapshot;
 use stor_catalogue::volume::Volume;
 use stor_proto::satellite::ChecksumMode;
 
-use super::health::{StatusInputs, check};
+use super::check::check;
+use super::inputs::StatusInputs;
 use super::volume::percent;
 use crate::checksums::{confirmation_obstacle, damage, of_replica, phase, serving_engine};
 use crate::observed::Observations;

@@ -2,7 +2,8 @@
 
 use stor_api::objects::{Check, Severity};
 
-use super::health::{StatusInputs, check};
+use super::check::check;
+use super::inputs::StatusInputs;
 use crate::observed::duplicates::{Conflict, Machine};
 
 /// Returns one check for each node with duplicates.

@@ -5,7 +5,8 @@ use stor_catalogue::node::{EvacuationMode, Node};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
 use stor_proto::satellite::SnapshotReplicaState;
 
-use super::health::{StatusInputs, check};
+use super::check::check;
+use super::inputs::StatusInputs;
 use crate::observed::Observations;
 use crate::placement::evacuation::{EvacuationAction, Step};
 

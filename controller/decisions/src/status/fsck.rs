@@ -16,7 +16,7 @@ use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotReplicaState};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
-use super::health::check;
+use super::check::check;
 use crate::observed::Observations;
 
 /// Returns all consistency findings, sorted by object.

@@ -3,27 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{
-    Check, Controller, ControllerRole, Health, NodeState, Pool, PoolState, ReplicaState, Severity, Status,
-    VolumeState,
+    Check, Controller, ControllerRole, Health, Node, NodeState, Pool, PoolState, Replica, ReplicaState,
+    Severity, Status, Tombstone, TombstoneState, Volume, VolumeState,
 };
-use stor_api::objects::{EngineRollout, Node, Replica, Schedule, Tombstone, TombstoneState, Volume};
 use stor_api::size;
-use stor_catalogue::recovery::Timeline;
-use stor_catalogue::snapshot::Snapshot;
-use stor_catalogue::{node, pool, volume};
+use stor_catalogue::volume;
 use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::FaultKind;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{EjectReason, SyncState};
 
-use super::ca_rotation::{self, Progress};
-use super::evacuation;
-use super::recovery;
-use super::scrubs;
-use super::summary;
+use super::check::check;
+use super::inputs::StatusInputs;
 use super::volume::{engine, replacement};
+use super::{ca_rotation, evacuation, recovery, scrubs, summary};
 use crate::observed::Observations;
-use crate::placement::evacuation::Step;
 
 /// Fill levels, in percent, at which a pool is reported. From the last level, no new replicas are placed in
 /// it.
@@ -31,51 +25,6 @@ const FULL_THRESHOLDS: [u128; 3] = [80, 90, 95];
 /// Fill level, in percent, at which the metadata of a thin pool is reported. From 90 %, no new replicas are
 /// placed in it.
 const METADATA_FULL_PERCENT: u128 = 75;
-
-/// The inputs of the cluster status.
-#[derive(Debug)]
-pub struct StatusInputs<'a> {
-    /// The cluster id.
-    pub cluster_id: String,
-    /// All controllers.
-    pub controllers: Vec<Controller>,
-    /// All nodes, as API objects.
-    pub nodes: &'a [Node],
-    /// All pools of all nodes, as API objects.
-    pub pools: &'a [Pool],
-    /// The catalogue rows of all pools.
-    pub pool_rows: &'a [pool::Pool],
-    /// The catalogue rows of the volumes that may need attention.
-    pub rows: &'a [volume::Volume],
-    /// The number of other volumes. They are healthy and have no work in progress.
-    pub quiet_volumes: u64,
-    /// The API objects for `rows`, in the same order.
-    pub volumes: &'a [Volume],
-    /// Replicas that still have to be removed from their nodes.
-    pub tombstones: &'a [Tombstone],
-    /// The catalogue rows of the snapshots that may need attention.
-    pub snapshots: &'a [Snapshot],
-    /// All snapshot schedules, as API objects.
-    pub schedules: &'a [Schedule],
-    /// All targets, as API objects.
-    pub targets: &'a [stor_api::objects::Target],
-    /// All mirrors, as API objects.
-    pub mirrors: &'a [stor_api::objects::Mirror],
-    /// The damaged backups, ordered by remote.
-    pub damaged_backups: &'a [stor_catalogue::backup::Damage],
-    /// The latest satellite reports.
-    pub observed: &'a Observations,
-    /// The catalogue rows of all nodes.
-    pub node_rows: &'a [node::Node],
-    /// The evacuation plan for replicas that must move.
-    pub evacuation: &'a [Step],
-    /// The catalogue's timeline.
-    pub timeline: Option<Timeline>,
-    /// The progress of the CA rotation.
-    pub ca_rotation: Option<&'a Progress>,
-    /// The current or last engine upgrade or rollback.
-    pub engine_rollout: EngineRollout,
-}
 
 /// Builds the status summary of the cluster.
 pub fn status(inputs: StatusInputs<'_>) -> Status {
@@ -183,16 +132,6 @@ fn merge_similar(checks: Vec<Check>) -> Vec<Check> {
             .collect()
     };
     kinds.into_values().flat_map(fold).collect()
-}
-
-pub(super) fn check(code: &str, severity: Severity, message: String, object: String, remedy: &str) -> Check {
-    Check {
-        code: code.into(),
-        severity,
-        message,
-        objects: vec![object],
-        remedy: remedy.into(),
-    }
 }
 
 fn controllers(controllers: &[Controller]) -> Vec<Check> {

@@ -8,7 +8,7 @@ use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::Schedule;
 use stor_catalogue::volume::{Volume, VolumePhase};
 
-use super::health::check;
+use super::check::check;
 use crate::observed::Observations;
 use crate::schedule::Cron;
 

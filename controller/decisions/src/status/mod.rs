@@ -3,12 +3,14 @@
 
 pub mod backup;
 pub mod ca_rotation;
+mod check;
 mod checksums;
 mod duplicates;
 pub mod engine;
 mod evacuation;
 mod fsck;
 mod health;
+mod inputs;
 mod mirrors;
 mod node;
 mod recovery;
@@ -29,7 +31,8 @@ mod volume;
 mod waits;
 
 pub use fsck::{consistency_findings, sort_key};
-pub use health::{StatusInputs, status};
+pub use health::status;
+pub use inputs::StatusInputs;
 pub use mirrors::mirror;
 pub use node::{class, disk_version, disks, event, mounts, node, node_details, orphans, pool};
 pub use schedules::schedule;

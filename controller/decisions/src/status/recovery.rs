@@ -3,7 +3,8 @@
 use stor_api::objects::{Check, Severity};
 use stor_catalogue::volume::VolumePhase;
 
-use super::health::{StatusInputs, check};
+use super::check::check;
+use super::inputs::StatusInputs;
 use super::unknown_volumes;
 use crate::recovery::{self, Findings, RecoveryStatus};
 

@@ -5,7 +5,7 @@ use stor_api::objects::{Check, Schedule, ScheduleFailure, ScheduleState, Severit
 use stor_catalogue::schedule as row;
 use stor_catalogue::schedule::{Target, VolumeFailure};
 
-use super::health::check;
+use super::check::check;
 use crate::schedule::next_run;
 
 /// How late a run may start before it counts as missed. It covers an election and a difference between clocks.

@@ -4,7 +4,7 @@ use stor_api::objects::{Check, ScrubState, Severity, Volume};
 use stor_catalogue::scrub::{Scrub, ScrubPhase};
 use stor_catalogue::volume;
 
-use super::health::check;
+use super::check::check;
 
 /// Returns the scrub checks for all volumes.
 pub(super) fn checks(volumes: &[volume::Volume]) -> Vec<Check> {

@@ -8,8 +8,8 @@ use stor_proto::satellite::{SnapshotReplicaState as Reported, SnapshotReplicaSta
 
 use crate::observed::Observations;
 use crate::observed::failures::failure;
+use crate::status::check::check;
 use crate::status::evacuation::rebuild_error;
-use crate::status::health::check;
 
 /// Builds the API object for a snapshot. `volume` is its volume, if that still exists.
 pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observations) -> Snapshot {

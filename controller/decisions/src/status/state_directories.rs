@@ -4,7 +4,7 @@ use stor_api::objects::{Check, Severity};
 use stor_api::size;
 use stor_proto::satellite::StateDirectory;
 
-use super::health::check;
+use super::check::check;
 use crate::observed::Observations;
 
 /// A directory is reported when less than a tenth of its file system is free, and less than this. A controller needs

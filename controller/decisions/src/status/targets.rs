@@ -3,7 +3,7 @@
 use stor_api::objects::{Check, Severity, Target, TargetState};
 use stor_catalogue::target::TargetPhase;
 
-use super::health::check;
+use super::check::check;
 use crate::target::{Condition, Facts};
 
 const MAX_STANDBY_NODES: usize = 16;

@@ -2,7 +2,7 @@
 
 use stor_api::objects::{Check, Severity};
 
-use super::health::check;
+use super::check::check;
 use crate::observed::{Observations, TaskFailures};
 
 pub(super) fn checks(observed: &Observations) -> impl Iterator<Item = Check> {

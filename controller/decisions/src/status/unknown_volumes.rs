@@ -9,7 +9,7 @@ use stor_catalogue::volume::Volume;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::VolumeId;
 
-use super::health::check;
+use super::check::check;
 use crate::observed::Observations;
 
 /// Returns one check for each unknown volume. `restored` means that the catalogue was restored from a backup,

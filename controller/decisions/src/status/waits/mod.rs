@@ -12,7 +12,7 @@ use stor_proto::satellite::{EngineStatus, ReplicaState};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
-use super::health::check;
+use super::check::check;
 use super::volume::user_attachments;
 use crate::observed::Observations;
 use crate::verdict::{self, Objection, is_rolled_back};
