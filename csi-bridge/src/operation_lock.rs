@@ -4,8 +4,9 @@
 //! later call then fails with `ABORTED`, as the CSI specification prescribes.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use stor_host::lock;
 use tonic::Status;
 
 /// The set of objects that have an operation in progress.
@@ -23,7 +24,7 @@ impl OperationLocks {
     /// Locks an object, or returns `ABORTED` if it is already locked.
     pub(crate) fn try_lock(&self, key: impl Into<String>) -> Result<OperationGuard, Status> {
         let key = key.into();
-        let mut busy = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = lock(&self.0);
         if !busy.insert(key.clone()) {
             return Err(Status::aborted(format!(
                 "another operation on {key} is still in progress; retry later"
@@ -39,7 +40,7 @@ impl OperationLocks {
 
 impl Drop for OperationGuard {
     fn drop(&mut self) {
-        let mut busy = self.locks.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = lock(&self.locks.0);
         busy.remove(&self.key);
     }
 }

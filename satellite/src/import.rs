@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use stor_api::transfer::{BLOCK_BYTES, ContentChecksum, MAX_CHUNK_BYTES};
 use stor_backup::Sink as _;
+use stor_host::lock;
 use stor_replication::range::ByteRange;
 use stor_satellite_storage::pool::backing::Key;
 use stor_satellite_storage::pool::store::ReplicaStore;
@@ -138,7 +139,7 @@ impl Target {
 
     /// The open data, or `None` if the replica is complete.
     fn open(&self) -> Result<MutexGuard<'_, Option<UnfinishedData>>, String> {
-        let mut data = self.data.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut data = lock(&self.data);
         if data.is_none() {
             *data = self.replica.open()?;
         }

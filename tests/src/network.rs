@@ -20,11 +20,12 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::geteuid;
+use stor_host::lock;
 
 use crate::leftovers;
 
@@ -225,7 +226,7 @@ impl Network {
         if self.index(vm).is_err() {
             ip(&format!("-n {switch} tuntap add {interface} mode tap"))?;
             ip(&format!("-n {switch} link set {interface} master br0 up"))?;
-            let mut vms = self.vms.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut vms = lock(&self.vms);
             vms.push(vm.to_owned());
         }
         Ok(Tap {
@@ -236,7 +237,7 @@ impl Network {
     }
 
     fn index(&self, machine: &str) -> anyhow::Result<usize> {
-        let vms = self.vms.lock().unwrap_or_else(PoisonError::into_inner);
+        let vms = lock(&self.vms);
         let index = self
             .machines
             .iter()
@@ -272,7 +273,7 @@ impl Network {
 
     /// Adds cuts to the active ones. Returns an id for [`Network::heal`].
     pub fn cut(&self, cuts: Vec<Cut>) -> anyhow::Result<u32> {
-        let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.cuts);
         let number = all.iter().map(|(number, _)| number + 1).max().unwrap_or(0);
         all.push((number, cuts));
         self.apply(&all)?;
@@ -281,14 +282,14 @@ impl Network {
 
     /// Removes the cuts with this id.
     pub fn heal(&self, number: u32) -> anyhow::Result<()> {
-        let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.cuts);
         all.retain(|(known, _)| *known != number);
         self.apply(&all)
     }
 
     /// Removes all cuts.
     pub fn heal_all(&self) -> anyhow::Result<()> {
-        let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.cuts);
         all.clear();
         self.apply(&all)
     }

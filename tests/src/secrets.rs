@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{fs, io};
@@ -12,6 +12,7 @@ use std::{fs, io};
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
+use stor_host::lock;
 
 /// Interval between scans of the machine's processes. Most commands run longer than this.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -165,7 +166,7 @@ impl Processes {
     pub fn end(self) -> anyhow::Result<Vec<Vec<u8>>> {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().ok().context("the process scan panicked")?;
-        let mut command_lines = self.command_lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut command_lines = lock(&self.command_lines);
         Ok(std::mem::take(&mut *command_lines).into_iter().collect())
     }
 }
@@ -175,10 +176,7 @@ fn scan(command_lines: &Mutex<BTreeSet<Vec<u8>>>) -> io::Result<()> {
         if let Ok(line) = fs::read(entry?.path().join("cmdline"))
             && !line.is_empty()
         {
-            command_lines
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(line);
+            lock(&command_lines).insert(line);
         }
     }
     Ok(())

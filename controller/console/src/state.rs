@@ -1,10 +1,11 @@
 //! The state that all requests to one controller's console share.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use stor_host::lock;
 
 use crate::volume_index::VolumeIndex;
 
@@ -39,7 +40,7 @@ impl Console {
     }
 
     fn links(&self) -> MutexGuard<'_, VecDeque<Link>> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         links.retain(|link| link.expires > Instant::now());
         links
     }

@@ -8,11 +8,12 @@
 //! volumes. The API has authenticated the session before a list is returned.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use stor_api::kubernetes;
 use stor_api::objects::{ReplicaState, ScrubState, VolumeDetails, VolumeState};
+use stor_host::lock;
 
 use crate::api::{self, Api};
 
@@ -128,7 +129,7 @@ struct Slot {
 
 impl Slot {
     fn latest(&self) -> Option<Loaded> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = lock(&self.latest);
         latest.clone().filter(|loaded| loaded.at.elapsed() < MAX_AGE)
     }
 
@@ -144,7 +145,7 @@ impl Slot {
             took: started.elapsed(),
         });
         // After a failure the next request loads the list itself, and shows the error.
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *lock(&self.latest) = loaded;
         volumes
     }
 }
@@ -163,7 +164,7 @@ impl VolumeIndex {
         must_reload: bool,
     ) -> api::Result<Arc<[Summary]>> {
         let slot = {
-            let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = lock(&self.0);
             slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.latest().is_some());
             Arc::clone(
                 slots

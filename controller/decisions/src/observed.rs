@@ -15,11 +15,12 @@ mod software;
 mod task_failures;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use stor_catalogue::recovery::is_newer_view;
 use stor_catalogue::remote::StoredRemoteSpec;
+use stor_host::lock;
 use stor_proto::Features;
 use stor_proto::satellite::{
     BackupJobStatus, EngineState, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,
@@ -328,7 +329,7 @@ impl Observed {
 
     /// Records that an unregistered node has dialled.
     pub fn record_unregistered(&self, node: &str) {
-        let mut unregistered = self.unregistered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unregistered = lock(&self.unregistered);
         unregistered.retain(|_, last_dial| last_dial.elapsed() < UNREGISTERED_NODE_RETENTION);
         if unregistered.len() < MAX_UNREGISTERED_NODES || unregistered.contains_key(node) {
             unregistered.insert(node.to_owned(), Instant::now());
@@ -394,7 +395,7 @@ impl Observed {
     /// Takes a snapshot of the current reports.
     pub fn snapshot(&self) -> Observations {
         let mut observations = Observations::shared(Arc::clone(&self.lock()), Instant::now());
-        let unregistered = self.unregistered.lock().unwrap_or_else(PoisonError::into_inner);
+        let unregistered = lock(&self.unregistered);
         observations.unregistered = unregistered
             .iter()
             .filter(|(node, last_dial)| {
@@ -419,6 +420,6 @@ impl Observed {
 
     fn lock(&self) -> MutexGuard<'_, Reports> {
         // A panic while the lock was held cannot have left the map inconsistent.
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.nodes)
     }
 }

@@ -4,9 +4,10 @@
 //! a running pod. They are small and in memory, so they are compared before every request.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use stor_api::client::{Client, Options, SetupError};
+use stor_host::lock;
 
 /// A client with the credentials that were last valid. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -30,7 +31,7 @@ impl ApiClient {
 
     /// Returns a client for the current files. While they are invalid, the previous client stays in use.
     pub(crate) fn current(&self) -> Client {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = lock(&self.loaded);
         let (known, client) = &mut *loaded;
         // The hashes are taken first, so that a change in between causes another reload.
         let found = fingerprint(&self.options);

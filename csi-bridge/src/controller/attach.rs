@@ -1,11 +1,12 @@
 //! Attaching and detaching volumes: the CSI calls `ControllerPublishVolume` and `ControllerUnpublishVolume`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_api::client::Error;
 use stor_api::objects::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, NodeState};
+use stor_host::lock;
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -37,7 +38,7 @@ impl PendingDetaches {
     /// Records a detach request at `now`, and returns the time of the first request in the current series of
     /// retries.
     fn record_request(&self, volume: &str, node: &str, now: Instant) -> Instant {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|_, detach| now.duration_since(detach.last_requested) < PENDING_DETACH_EXPIRY);
         let detach = all.entry((volume.to_owned(), node.to_owned()));
         let detach = detach.or_insert(PendingDetach {
@@ -49,7 +50,7 @@ impl PendingDetaches {
     }
 
     fn forget(&self, volume: &str, node: &str) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.remove(&(volume.to_owned(), node.to_owned()));
     }
 }

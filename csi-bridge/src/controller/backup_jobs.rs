@@ -6,10 +6,11 @@
 //! Kubernetes does not delete an object in that state.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{BackupJob, BackupJobState};
+use stor_host::lock;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -28,7 +29,7 @@ pub(super) struct ReportedFailures(Arc<Mutex<VecDeque<String>>>);
 impl ReportedFailures {
     /// Records a job. Returns `false` if it was already recorded.
     pub(super) fn insert(&self, job: &BackupJob) -> bool {
-        let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = lock(&self.0);
         if ids.contains(&job.id) {
             return false;
         }

@@ -29,9 +29,10 @@ mod volume_stats;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_proto::csi;
 use stor_proto::csi::node_service_capability::rpc::Type;
 use tokio::time::Instant;
@@ -96,7 +97,7 @@ impl Node {
     }
 
     fn remounts(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.remounts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.remounts)
     }
 
     fn lock_volume(&self, volume: &str) -> Result<OperationGuard, Status> {

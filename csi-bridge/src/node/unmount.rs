@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
+use stor_host::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
@@ -88,7 +89,7 @@ impl Unmounts {
 
     /// Leases the mount at a path, unless it is leased or being unmounted.
     pub(super) fn lease(&self, path: &Path) -> Option<Lease> {
-        let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leases = lock(&self.leases);
         leases.retain(|_, lease| !lease.is_closed());
         if leases.contains_key(path) || self.is_in_progress(path) {
             return None;
@@ -97,12 +98,7 @@ impl Unmounts {
     }
 
     async fn revoke_lease(&self, path: &Path) {
-        let lease = self
-            .leases
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(path)
-            .cloned();
+        let lease = lock(&self.leases).get(path).cloned();
         if let Some(lease) = lease {
             lease.send_replace(true);
             lease.closed().await;
@@ -186,7 +182,7 @@ impl Unmounts {
 
     /// Returns the unmount in progress at a path, or starts one.
     fn begin(&self, volume: &str, path: &Path) -> Unmount {
-        let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_progress = lock(&self.in_progress);
         let begin = || {
             let (sender, progress) = watch::channel(Progress::Flushing);
             let owner_flag = OwnerFlag::default();
@@ -264,12 +260,12 @@ impl Unmounts {
     }
 
     fn is_in_progress(&self, path: &Path) -> bool {
-        let in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_progress = lock(&self.in_progress);
         in_progress.contains_key(path)
     }
 
     fn forget(&self, path: &Path) {
-        let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_progress = lock(&self.in_progress);
         in_progress.remove(path);
     }
 }

@@ -5,10 +5,11 @@
 //! input look slow. It would not detect an input that blocks without using the CPU, but no entry blocks.
 
 use std::io::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use stor_host::lock;
 
 /// How often the watchdog checks the running input.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,10 +54,6 @@ impl Watchdog {
     pub(crate) fn end(&self) {
         *lock(&self.running) = None;
     }
-}
-
-fn lock(running: &Mutex<Option<Running>>) -> MutexGuard<'_, Option<Running>> {
-    running.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Allocates only when it aborts the process, because the test counts all allocations while an input runs.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
+use stor_host::lock;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -54,7 +55,7 @@ impl Progress {
 
     /// The packs in which the operation has found damage.
     pub(crate) fn damaged_packs(&self) -> MutexGuard<'_, BTreeSet<PackId>> {
-        self.damaged_packs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.damaged_packs)
     }
 
     pub(crate) fn start(&self, total: u64) {

@@ -1,5 +1,8 @@
 //! Host helpers shared by Stor's programs. Nothing here knows about clusters or volumes.
 
+use std::error::Error;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub mod atomic_file;
 pub mod disk;
 pub mod fs_tools;
@@ -8,3 +11,13 @@ pub mod log_limit;
 pub mod logging;
 pub mod mountinfo;
 pub mod process;
+
+/// Locks a mutex and ignores poisoning, because a panic aborts a release build.
+pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The message of the innermost source. That of a transport library's own error rarely names the cause.
+pub fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}

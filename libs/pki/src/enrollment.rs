@@ -1,9 +1,11 @@
 //! Enrollment client: joins a cluster and renews certificates.
 
 use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
+use stor_host::root_cause;
 use stor_proto::trust as proto;
 use stor_proto::trust::members_client::MembersClient;
 use thiserror::Error;
@@ -265,22 +267,14 @@ async fn call_leader(
             if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) {
                 return Err(CallError::Rejected(status.message().to_owned()));
             }
-            errors.push(format!("{address}: {}", root_cause(&status)));
+            let cause = status
+                .source()
+                .map_or_else(|| status.message().to_owned(), root_cause);
+            errors.push(format!("{address}: {cause}"));
         }
         if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(CallError::Unreachable(errors));
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Returns the root cause of a status. tonic's own message is only "tcp connect error".
-fn root_cause(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        text = error.to_string();
-        source = error.source();
-    }
-    text
 }

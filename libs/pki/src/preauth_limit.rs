@@ -7,8 +7,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use stor_host::lock;
 use tokio_util::sync::CancellationToken;
 
 /// Maps an address to the unit that per-client limits count: the IPv4 address, or the /64 prefix of an IPv6
@@ -73,7 +74,7 @@ impl PreauthLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

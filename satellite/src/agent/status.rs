@@ -1,7 +1,8 @@
 //! The node's status, which the main loop updates and the session sends, as a whole or as deltas.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use stor_host::lock;
 use stor_proto::delta::StatusTracker;
 use stor_proto::satellite::Status;
 use stor_proto::satellite::from_satellite::Kind;
@@ -13,7 +14,7 @@ pub struct SharedStatus(Arc<Mutex<StatusTracker>>);
 impl SharedStatus {
     /// Locks the status. Heartbeats wait for the lock, so do no I/O while holding it.
     pub fn lock(&self) -> MutexGuard<'_, StatusTracker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

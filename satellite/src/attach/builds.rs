@@ -17,12 +17,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use stor_host::atomic_file::sync_directory;
+use stor_host::lock;
 use stor_replication::ids::VolumeId;
 use stor_satellite_control::engine_control::Features;
 use stor_satellite_control::failpoint;
@@ -201,7 +202,7 @@ impl Builds {
 
     /// Keeps `binary`, whose build ID is `id`, for a rollback of the volume. Blocks.
     pub(super) fn keep(&self, volume: VolumeId, id: &str, binary: &Path) -> io::Result<()> {
-        let _copying = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
+        let _copying = lock(&self.copying);
         let (copy, link) = (self.paths.builds().join(id), self.link(volume, id));
         let keep = || {
             if !link.try_exists()? {
@@ -249,7 +250,7 @@ impl Builds {
         if rustix::fs::access(&link, Access::EXEC_OK).is_ok() {
             return Ok(Arc::new(program(link, None)));
         }
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = lock(&self.loaded);
         loaded.retain(|_, program| program.strong_count() > 0);
         if let Some(program) = loaded.get(&build.id).and_then(Weak::upgrade) {
             return Ok(program);

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use stor_host::lock;
 use stor_host::{mountinfo, process};
 use tokio::sync::watch;
 
@@ -54,7 +55,7 @@ impl UseMonitor {
     /// Scans the link's device until the receiver is dropped.
     pub(super) fn watch(self: &Arc<Self>, link: DrbdLink) -> watch::Receiver<Usage> {
         let (sender, receiver) = watch::channel(Usage::Unknown);
-        let mut watched = self.lock();
+        let mut watched = lock(&self.watched);
         if watched.is_empty() {
             tokio::spawn(Arc::clone(self).run());
         }
@@ -62,12 +63,8 @@ impl UseMonitor {
         receiver
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Watched>> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn still_watched(&self) -> Vec<Watched> {
-        let mut watched = self.lock();
+        let mut watched = lock(&self.watched);
         watched.retain(|(_, sender)| !sender.is_closed());
         watched.clone()
     }

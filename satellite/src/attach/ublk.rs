@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use rustix::io::Errno;
 use stor_device::blockdev::Claim;
 use stor_device::clock;
 use stor_device::ublk::{self, Control, Device, NewDevice, State, UblkError};
+use stor_host::lock;
 use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 
@@ -131,7 +132,7 @@ impl UblkDevices {
     }
 
     fn unstarted(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.unstarted.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unstarted)
     }
 
     /// Returns the volume's devices: one or none. A kernel without the driver has none.

@@ -7,9 +7,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_control::maintenance;
 use stor_transport::nbd::client::{AllocationClient, Client, Failure};
@@ -54,7 +55,7 @@ impl EngineTarget {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 
     fn connect(&self) -> io::Result<UnixStream> {

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use stor_host::lock;
 use stor_replication::range::ByteRange;
 use stor_satellite_storage::pool::changes::ChangeMap;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
@@ -90,7 +91,7 @@ impl stor_backup::Source for SnapshotSource {
     }
 
     fn changes(&self, base: Option<Uuid>, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
-        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut maps = lock(&self.maps);
         let map = maps.entry(base).or_insert_with(|| {
             // The base may have been deleted since the job started.
             self.open_map(base).unwrap_or_else(|error| {

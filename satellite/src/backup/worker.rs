@@ -7,12 +7,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use stor_backup::job::{Assignment, Deletion, Findings, Overwrite, Summary};
 use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository, Settings, Throttle};
+use stor_host::lock;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_storage::pool::backing::Key;
 use tokio::sync::Notify;
@@ -229,7 +230,7 @@ impl Worker {
 
 impl Job {
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared)
     }
 
     fn run(self: Arc<Self>) {

@@ -15,9 +15,10 @@ mod target;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_replication::snapshot_rebuild::SnapshotRebuild;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::MAX_REQUEST_BYTES;
@@ -165,10 +166,7 @@ impl SnapshotRebuilder {
                     .tainted
                     .store(target.is_tainted(), Ordering::Relaxed);
                 drop(target);
-                *thread_shared
-                    .outcome
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+                *lock(&thread_shared.outcome) = Some(outcome);
             });
         let retry_delay = self.next_retry_delay(&key);
         let state = match spawned {
@@ -196,11 +194,7 @@ impl SnapshotRebuilder {
             else {
                 continue;
             };
-            let finished = shared
-                .outcome
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take();
+            let finished = lock(&shared.outcome).take();
             let Some(outcome) = finished else { continue };
             changed = true;
             *state = match outcome {

@@ -1,9 +1,10 @@
 //! The replicas of a snapshot on other nodes, and the connections to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use stor_replication::ids::ReplicaId;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
@@ -33,11 +34,11 @@ impl Others {
 
     /// Replaces the sources and the token.
     pub(crate) fn renew(&self, spec: &RebuildSpec) {
-        *self.spec.lock().unwrap_or_else(PoisonError::into_inner) = Some(spec.clone());
+        *lock(&self.spec) = Some(spec.clone());
     }
 
     pub(super) fn spec(&self) -> Option<RebuildSpec> {
-        self.spec.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.spec).clone()
     }
 }
 
@@ -68,7 +69,7 @@ impl Links {
         source: &RebuildSource,
         request: impl Fn(&mut SourceClient) -> Result<T, String>,
     ) -> Result<T, String> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.open);
         let attempt = |mut client| Ok((request(&mut client)?, client));
         let afresh = || attempt(self.connect(spec, source)?);
         let result = match open.remove(&source.replica) {

@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use anyhow::Context as _;
+use stor_host::lock;
 
 /// A process that can be killed and started again.
 #[derive(Debug)]
@@ -37,19 +38,19 @@ impl Daemon {
             .stderr(log)
             .spawn()
             .with_context(|| format!("cannot start {}", self.program.display()))?;
-        *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
+        *lock(&self.child) = Some(child);
         Ok(())
     }
 
     pub(super) fn pid(&self) -> anyhow::Result<i32> {
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let child = lock(&self.child);
         Ok(i32::try_from(
             child.as_ref().context("the daemon is not running")?.id(),
         )?)
     }
 
     pub(super) fn kill(&self) -> anyhow::Result<()> {
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let child = lock(&self.child).take();
         let mut child = child.context("the daemon is not running")?;
         child.kill()?;
         child.wait()?;

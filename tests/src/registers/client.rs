@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
+use stor_host::lock;
 
 use super::check::ZEROED;
 use super::record::{Kind, Operation, Record, Stamp};
@@ -57,7 +58,7 @@ pub(super) struct State {
 
 impl Shared {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -154,7 +155,7 @@ impl Client {
         if self.superseded.load(Ordering::SeqCst) {
             return None;
         }
-        let mut cutters = self.cutters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cutters = lock(&self.cutters);
         if let Some(slot) = cutters.get_mut(self.index) {
             *slot = open.disconnector();
         }
@@ -178,7 +179,7 @@ impl Client {
         for _ in 0..MAX_IDLE_BLOCK_ATTEMPTS {
             let end = self.window() + WINDOW;
             block = self.random(end);
-            let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let waiting = lock(&self.waiting);
             if !waiting
                 .iter()
                 .flatten()
@@ -242,7 +243,7 @@ impl Client {
     }
 
     fn set_in_flight(&self, since: Option<(Instant, Range<u64>)>) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         if let Some(slot) = waiting.get_mut(self.index) {
             *slot = since;
         }

@@ -9,11 +9,12 @@
 //! Requests have no timeout. The maximum latency is reported but never checked.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use stor_host::lock;
 
 use super::client::{CLIENTS, Client, Shared, Waiting, value};
 use super::record::{Kind, Operation, Record};
@@ -78,7 +79,7 @@ impl RegisterWorkload {
     }
 
     fn groups(&self) -> MutexGuard<'_, Vec<Group>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.groups)
     }
 
     /// Allows the requests of all existing clients to fail. Call this before another node takes over the
@@ -183,7 +184,7 @@ impl RegisterWorkload {
     fn oldest(&self) -> Option<Instant> {
         let groups = self.groups();
         let current = groups.iter().filter(|g| !g.superseded.load(Ordering::SeqCst));
-        let waiting = current.flat_map(|g| g.waiting.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let waiting = current.flat_map(|g| lock(&g.waiting).clone());
         waiting.flatten().map(|(since, _)| since).min()
     }
 
@@ -278,7 +279,7 @@ impl RegisterWorkload {
     fn abort(&self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         for group in self.groups().iter() {
-            let cutters = group.cutters.lock().unwrap_or_else(PoisonError::into_inner);
+            let cutters = lock(&group.cutters);
             cutters.iter().flatten().for_each(Disconnector::disconnect);
         }
     }

@@ -11,12 +11,13 @@ mod sort;
 pub(super) mod table;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
 use stor_api::objects::{Page, Plan, Tombstone};
+use stor_host::lock;
 use stor_input::text::printable;
 
 use crate::error::Failure;
@@ -115,8 +116,7 @@ impl Output {
 
     /// Returns the results that were captured, in order.
     pub fn take_captured(&self) -> Vec<String> {
-        let take =
-            |capture: &Mutex<_>| std::mem::take(&mut *capture.lock().unwrap_or_else(PoisonError::into_inner));
+        let take = |capture: &Mutex<_>| std::mem::take(&mut *lock(&capture));
         self.capture.as_deref().map(take).unwrap_or_default()
     }
 
@@ -124,7 +124,7 @@ impl Output {
         let Some(capture) = &self.capture else {
             return print(&text);
         };
-        capture.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        lock(&capture).push(text);
         Ok(())
     }
 

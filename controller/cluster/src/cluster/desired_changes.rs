@@ -1,8 +1,9 @@
 //! The changes to a node's desired state that its session has not sent yet.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+use stor_host::lock;
 use stor_replication::ids::VolumeId;
 use tokio::sync::Notify;
 
@@ -50,7 +51,7 @@ pub(crate) struct ChangeQueue {
 
 impl ChangeQueue {
     pub(crate) fn add(&self, new: DesiredChanges) {
-        let mut changes = self.lock();
+        let mut changes = lock(&self.changes);
         changes.revision = changes.revision.max(new.revision);
         changes.is_urgent |= new.is_urgent;
         changes.volumes.extend(new.volumes);
@@ -67,16 +68,12 @@ impl ChangeQueue {
 
     /// Waits until the collected changes meet a condition. There must be only one waiter. Cancel-safe.
     pub(crate) async fn wait_for(&self, condition: fn(&DesiredChanges) -> bool) {
-        while !condition(&self.lock()) {
+        while !condition(&lock(&self.changes)) {
             self.added.notified().await;
         }
     }
 
     pub(crate) fn take(&self) -> DesiredChanges {
-        std::mem::take(&mut self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DesiredChanges> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut lock(&self.changes))
     }
 }

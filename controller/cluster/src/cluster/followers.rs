@@ -1,8 +1,9 @@
 //! The progress of the other controllers in a CA rotation, as last reported to the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use stor_host::lock;
 use stor_raft::MemberInfo;
 
 /// A digest of each other controller's certificate and trust bundle, by Raft id.
@@ -15,6 +16,6 @@ impl Followers {
     }
 
     pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

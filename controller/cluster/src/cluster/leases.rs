@@ -3,9 +3,10 @@
 //! They are not replicated. A new leader gives every transfer a full lease.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use uuid::Uuid;
 
 #[derive(Debug)]
@@ -38,7 +39,7 @@ impl Leases {
     }
 
     pub(crate) fn retain(&self, exists: impl Fn(Uuid) -> bool) {
-        self.lock().retain(|id, _| exists(*id));
+        lock(&self.0).retain(|id, _| exists(*id));
     }
 
     fn with<T>(&self, id: Uuid, access: impl FnOnce(&mut Lease) -> T) -> T {
@@ -46,10 +47,6 @@ impl Leases {
             renewed: Instant::now(),
             has_read_unverified: false,
         };
-        access(self.lock().entry(id).or_insert_with(new))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uuid, Lease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        access(lock(&self.0).entry(id).or_insert_with(new))
     }
 }

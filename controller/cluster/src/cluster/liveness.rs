@@ -1,8 +1,9 @@
 //! Liveness detection for the satellite of an open session.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -41,15 +42,12 @@ impl Liveness {
 
     /// Records that a message has arrived.
     pub(crate) fn record_message(&self) {
-        *self.last_message.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *lock(&self.last_message) = Instant::now();
     }
 
     /// The time since the last message.
     pub(crate) fn silence(&self) -> Duration {
-        self.last_message
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .elapsed()
+        lock(&self.last_message).elapsed()
     }
 
     /// Subscribes to the numbers of the probes that the session must send. Concurrent probes are coalesced.

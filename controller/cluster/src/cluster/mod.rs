@@ -31,7 +31,7 @@ pub(crate) use triage::ids;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -43,6 +43,7 @@ use stor_catalogue::command::By;
 use stor_catalogue::{Action, Catalogue, Command, Reply, node};
 use stor_decisions::observed::{Observations, Observed};
 use stor_decisions::policy::Policy;
+use stor_host::lock;
 use stor_pki::{Connector, Identity};
 use stor_raft::{MemberInfo, Node, ProposeError};
 use thiserror::Error;
@@ -363,18 +364,16 @@ impl Cluster {
 
     /// Locks the recent I/O rates, which only the leader has.
     pub(crate) fn io_history(&self) -> MutexGuard<'_, IoHistory> {
-        self.io_history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.io_history)
     }
 
     /// Locks the latest attempt for each webhook, which only the leader has.
     pub fn webhook_deliveries(&self) -> MutexGuard<'_, BTreeMap<String, WebhookDelivery>> {
-        self.webhook_deliveries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.webhook_deliveries)
     }
 
     fn leading(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
-        self.leading.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.leading)
     }
 
     /// Returns whether this controller considers itself the leader. The result may be stale.

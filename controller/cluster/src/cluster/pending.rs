@@ -1,8 +1,9 @@
 //! Requests to satellites that await their responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use stor_host::lock;
 use tokio::sync::oneshot;
 
 /// Maximum number of concurrent requests of one kind.
@@ -30,7 +31,7 @@ impl<T> Pending<T> {
     /// Returns the ID for a new request and the receiver of its response, or `None` at the limit. Dropping the
     /// receiver abandons the request.
     pub(super) fn register(&self, node: &str) -> Option<(u64, oneshot::Receiver<T>)> {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = lock(&self.0);
         table.waiting.retain(|_, (_, waiter)| !waiter.is_closed());
         if table.waiting.len() >= MAX_PENDING {
             return None;
@@ -43,7 +44,7 @@ impl<T> Pending<T> {
 
     /// Delivers a response, if it comes from the node that was asked.
     pub(super) fn complete(&self, node: &str, id: u64, response: T) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = lock(&self.0);
         if table.waiting.get(&id).is_some_and(|(asked, _)| asked == node)
             && let Some((_, waiter)) = table.waiting.remove(&id)
         {

@@ -1,8 +1,10 @@
 //! Rate limit on changes to a node's registration, each of which is written to the catalogue.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 /// The burst size and refill interval of each node's registration updates. Every update is written to the
 /// catalogue. A node normally sends one when it starts, is upgraded or changes its address.
@@ -15,7 +17,7 @@ pub(crate) struct RegistrationLimiter(Mutex<BTreeMap<String, (u32, Instant)>>);
 impl RegistrationLimiter {
     /// Takes a token for a registered node. Returns whether the node's update may be written.
     pub(crate) fn try_acquire(&self, node: &str, now: Instant) -> bool {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         // Drop the buckets that have refilled completely.
         all.retain(|_, (used, since)| now.saturating_duration_since(*since) < UPDATE_LIMIT.1 * *used);
         let (used, since) = all.entry(node.to_owned()).or_insert((0, now));

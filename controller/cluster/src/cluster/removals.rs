@@ -1,8 +1,9 @@
 //! The shared state of the removal guard: its lock, and the leader's own removals that wait for evidence.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use stor_catalogue::Action;
+use stor_host::lock;
 use tokio::sync::Notify;
 
 /// Further removals are dropped. A later reconciliation pass decides on them again.
@@ -19,7 +20,7 @@ pub(crate) struct Removals {
 
 impl Removals {
     pub(crate) fn submit(&self, action: Action, index: u64) {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = lock(&self.queue);
         queue.retain(|(queued, _)| *queued != action);
         if queue.len() < MAX_QUEUED {
             queue.push((action, index));
@@ -30,6 +31,6 @@ impl Removals {
     /// Waits for a submission, and empties the queue. Cancel-safe.
     pub(crate) async fn take(&self) -> Vec<(Action, u64)> {
         self.queued.notified().await;
-        std::mem::take(&mut self.queue.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.queue))
     }
 }

@@ -1,6 +1,5 @@
 //! Validation of webhooks, and the delivery of a message with a Standard Webhooks signature.
 
-use std::error::Error;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -12,6 +11,7 @@ use stor_api::name;
 use stor_api::objects::{Secret, Severity, WebhookDelivery, WebhookSpec};
 use stor_backup::http_client;
 use stor_catalogue::webhook::{Message, StoredWebhookSpec};
+use stor_host::root_cause;
 use uuid::Uuid;
 
 use crate::cluster::{Cluster, now};
@@ -112,10 +112,6 @@ async fn post(spec: &StoredWebhookSpec, message: &Message) -> Result<(bool, Stri
         response.status().is_success(),
         format!("HTTP {}", response.status()),
     ))
-}
-
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 #[cfg(test)]

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 /// A duplicate dials at least twice a second. After this silence it is no longer reported.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,14 +79,14 @@ pub struct Duplicates(Mutex<BTreeMap<String, Claims>>);
 impl Duplicates {
     /// Records the machine that has the node's session.
     pub fn admit(&self, node: &str, machine: Machine) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let claims = all.entry(node.to_owned()).or_default();
         (claims.admitted, claims.enrolled) = (Some(machine), false);
     }
 
     /// Records that a machine was rejected as a duplicate.
     pub fn reject(&self, node: &str, machine: &Machine, now: Instant) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let rejections = &mut all.entry(node.to_owned()).or_default().rejections;
         let repeated = rejections.iter().any(|one| one.machine == *machine);
         rejections.retain(|one| one.machine != *machine);
@@ -100,7 +102,7 @@ impl Duplicates {
 
     /// Whether the machine is a known duplicate that can be distinguished from the admitted machine.
     pub fn is_known(&self, node: &str, machine: &Machine, now: Instant) -> bool {
-        self.lock().get(node).is_some_and(|claims| {
+        lock(&self.0).get(node).is_some_and(|claims| {
             claims.admitted.as_ref() != Some(machine)
                 && claims.recent(RETENTION, now).any(|one| one == machine)
         })
@@ -112,12 +114,12 @@ impl Duplicates {
             enrolled: true,
             ..Claims::default()
         };
-        self.lock().insert(node.to_owned(), claims);
+        lock(&self.0).insert(node.to_owned(), claims);
     }
 
     /// Whether the node has joined with a new key and has not opened a session with it yet.
     pub fn is_newly_enrolled(&self, node: &str) -> bool {
-        self.lock().get(node).is_some_and(|claims| claims.enrolled)
+        lock(&self.0).get(node).is_some_and(|claims| claims.enrolled)
     }
 
     pub(super) fn conflicts(&self, now: Instant) -> Vec<Conflict> {
@@ -129,19 +131,15 @@ impl Duplicates {
                 rejected,
             })
         };
-        self.lock().iter().filter_map(conflict).collect()
+        lock(&self.0).iter().filter_map(conflict).collect()
     }
 
     pub(super) fn forget(&self, node: &str) {
-        self.lock().remove(node);
+        lock(&self.0).remove(node);
     }
 
     pub(super) fn clear(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Claims>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).clear();
     }
 }
 

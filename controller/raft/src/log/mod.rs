@@ -12,12 +12,12 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use parking::Guarded;
 use sqlx::SqlitePool;
+use stor_host::lock;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::log::file::EntryRow;
@@ -35,26 +35,6 @@ const MAX_CACHED_BYTES: usize = 2 << 20;
 const MAX_READ_BYTES: usize = 1 << 20;
 /// Maximum number of rows in one limited read from the file.
 const MAX_READ_ROWS: u64 = 512;
-
-mod parking {
-    //! A mutex that ignores poisoning and is never held across an await. Ignoring poisoning is safe because
-    //! every critical section below leaves the data consistent before it can panic.
-
-    use std::sync::{Mutex, MutexGuard, PoisonError};
-
-    #[derive(Debug, Default)]
-    pub(super) struct Guarded<T>(Mutex<T>);
-
-    impl<T> Guarded<T> {
-        pub(super) fn new(value: T) -> Self {
-            Self(Mutex::new(value))
-        }
-
-        pub(super) fn lock(&self) -> MutexGuard<'_, T> {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)
-        }
-    }
-}
 
 /// The in-memory tail of the log.
 #[derive(Debug, Default)]
@@ -138,7 +118,7 @@ fn size(entry: &Entry) -> usize {
 /// State shared by the log store, its readers and its writer.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    tail: Guarded<Tail>,
+    tail: Mutex<Tail>,
     /// A pool of one connection, used only to read entries for lagging members.
     file: SqlitePool,
 }
@@ -150,7 +130,7 @@ impl Shared {
         } = *state;
         let flushed = last.map(|id| id.index);
         Self {
-            tail: Guarded::new(Tail {
+            tail: Mutex::new(Tail {
                 last,
                 purged,
                 vote,
@@ -163,7 +143,7 @@ impl Shared {
 
     /// Records that the writer has flushed all entries up to `index`.
     pub(crate) fn flushed(&self, index: u64) {
-        let mut tail = self.tail.lock();
+        let mut tail = lock(&self.tail);
         // The log may have been truncated while the write was in progress.
         tail.flushed = tail
             .flushed
@@ -176,7 +156,7 @@ impl Shared {
     /// limits allow.
     async fn read(&self, from: u64, until: u64, all: bool) -> Result<Vec<Entry>, io::Error> {
         let (mut on_disk, memory) = {
-            let tail = self.tail.lock();
+            let tail = lock(&self.tail);
             let last = tail.last.map_or(0, |last| last.index.saturating_add(1));
             let until = until.min(last);
             let first = tail.first_index().unwrap_or(until).min(until);
@@ -250,7 +230,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.shared.tail.lock().vote)
+        Ok(lock(&self.shared.tail).vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
@@ -324,7 +304,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let tail = self.shared.tail.lock();
+        let tail = lock(&self.shared.tail);
         Ok(LogState {
             last_purged_log_id: tail.purged,
             last_log_id: tail.last,
@@ -339,7 +319,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.change(Change::Vote(*vote)).await?;
-        self.shared.tail.lock().vote = Some(*vote);
+        lock(&self.shared.tail).vote = Some(*vote);
         Ok(())
     }
 
@@ -366,7 +346,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         };
         {
-            let mut tail = self.shared.tail.lock();
+            let mut tail = lock(&self.shared.tail);
             for entry in entries {
                 tail.push(entry);
             }
@@ -388,13 +368,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index.saturating_add(1));
-        self.shared.tail.lock().truncate(last_log_id);
+        lock(&self.shared.tail).truncate(last_log_id);
         self.change(Change::Truncate { from }).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.change(Change::Purge(log_id)).await?;
-        self.shared.tail.lock().purge(log_id);
+        lock(&self.shared.tail).purge(log_id);
         Ok(())
     }
 }

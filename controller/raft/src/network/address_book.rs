@@ -6,7 +6,9 @@
 //! carries the id and incarnation of its recipient.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use stor_host::lock;
 
 use crate::PeerInfo;
 
@@ -23,7 +25,7 @@ struct Entry {
 impl AddressBook {
     /// Updates the address book from the latest membership. A changed record replaces an override.
     pub(crate) fn update<'a>(&self, members: impl Iterator<Item = &'a PeerInfo>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let mut before = std::mem::take(&mut *all);
         for peer in members {
             let same = before.remove(&peer.id).filter(|entry| entry.recorded == *peer);
@@ -37,20 +39,16 @@ impl AddressBook {
 
     /// Overrides the addresses of a member.
     pub(crate) fn set(&self, peer: PeerInfo) {
-        if let Some(entry) = self.lock().get_mut(&peer.id) {
+        if let Some(entry) = lock(&self.0).get_mut(&peer.id) {
             entry.current = peer;
         }
     }
 
     /// Returns the member with its current addresses.
     pub(crate) fn current(&self, recorded: &PeerInfo) -> PeerInfo {
-        let all = self.lock();
+        let all = lock(&self.0);
         all.get(&recorded.id)
             .map_or(recorded, |entry| &entry.current)
             .clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_pki::{Connector, Role, Trust, TrustError};
 use stor_proto::peer::peer_client::PeerClient;
 use tokio::runtime::Handle;
@@ -69,7 +70,7 @@ impl Channels {
 
     /// Returns a client for `address` without waiting. The first RPC opens the connection.
     pub(crate) fn client(&self, address: &str) -> Result<PeerClient<Channel>, BadAddress> {
-        let mut cache = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.by_address);
         let channel = if let Some(channel) = cache.get(address) {
             channel.clone()
         } else {

@@ -1,8 +1,10 @@
 //! The times of this node's last contact with each member and with a leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 /// A shared handle to the last contact times.
 #[derive(Debug, Clone)]
@@ -47,7 +49,7 @@ impl Contacts {
 
     pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, ContactTimes> {
         // Poisoning can be ignored: a panic cannot leave a timestamp partly written.
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.times)
     }
 }
 

@@ -6,7 +6,7 @@ pub(super) mod contacts;
 pub(super) mod peer_probe;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -18,6 +18,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, RPCTypes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stor_host::lock;
 use stor_proto::peer as proto;
 use stor_proto::peer::peer_client::PeerClient;
 use tonic::Status;
@@ -134,7 +135,7 @@ impl MemberClient {
         reply: &AppendResult<TypeConfig>,
     ) -> Result<(), LostEntries> {
         let id = self.to.id;
-        let mut all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.acknowledged);
         let known = all
             .get(&id)
             .filter(|(to, _)| *to == vote)

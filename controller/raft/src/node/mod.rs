@@ -8,13 +8,14 @@ pub(super) mod startup;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as InitError, RaftError};
 use sqlx::SqlitePool;
+use stor_host::lock;
 use stor_host::log_limit::SharedLogLimiter;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -317,10 +318,6 @@ impl<A: Application> Node<A> {
                 "timed out waiting for writes to finish; interrupted writes will be recovered from the log"
             );
         }
-        self.inner
-            .directory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        lock(&self.inner.directory).take();
     }
 }

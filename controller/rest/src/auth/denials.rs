@@ -8,7 +8,7 @@
 //! Recording is best effort. If there is no leader, or the leader runs an older version, the denial is written
 //! only to this controller's log.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use axum::extract::State;
@@ -16,6 +16,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 use stor_catalogue::command::By;
 use stor_cluster::cluster::{Cluster, ClusterError, Context};
+use stor_host::lock;
 use stor_raft::HttpRequest;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -156,7 +157,7 @@ impl DenialLog {
     }
 
     fn limiters(&self) -> MutexGuard<'_, Limiters> {
-        self.limiters.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.limiters)
     }
 
     async fn run(self, cluster: Arc<Cluster>, mut queued: mpsc::Receiver<Denial>) {

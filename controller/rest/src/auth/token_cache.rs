@@ -8,12 +8,13 @@
 //! The source networks of the tokens are cached too, and an address outside them is treated like an unknown token.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use stor_catalogue::source_network::Network;
 use stor_catalogue::{api_token, login};
 use stor_cluster::cluster::{Cluster, now};
+use stor_host::lock;
 use tokio::time::Instant;
 
 use super::authenticate::Credential;
@@ -73,13 +74,13 @@ impl TokenCache {
             Credential::LocalSocket => true,
             Credential::Token(token) | Credential::Console(token) => {
                 let (id, hash) = (token.id.to_string(), token.secret.hash());
-                let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+                let hashes = lock(&self.hashes);
                 hashes.get(&id).is_some_and(|(known, is_console)| {
                     *known == hash && (!is_console || matches!(credential, Credential::Console(_)))
                 })
             }
             Credential::Address(address) => {
-                let networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+                let networks = lock(&self.networks);
                 Network::containing(*address).any(|network| networks.contains(&network))
             }
         }
@@ -100,14 +101,14 @@ impl TokenCache {
         let unexpired = tokens.iter().filter(|token| !token.is_expired(&now));
         let networks = unexpired.flat_map(|token| &token.networks);
         let networks = networks.filter_map(|text| text.parse().ok()).collect();
-        *self.networks.lock().unwrap_or_else(PoisonError::into_inner) = networks;
+        *lock(&self.networks) = networks;
         let sessions = sessions
             .into_iter()
             .map(|one| (one.id, (one.secret, one.is_console)));
         let hashes = sessions
             .chain(tokens.into_iter().map(|token| (token.id, (token.secret, false))))
             .collect();
-        *self.hashes.lock().unwrap_or_else(PoisonError::into_inner) = hashes;
+        *lock(&self.hashes) = hashes;
         true
     }
 

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use stor_host::lock;
 
 /// Counts the permits that each client holds.
 #[derive(Debug)]
@@ -29,7 +31,7 @@ pub(crate) struct ClientPermit<K: Eq + Hash> {
 impl<K: Eq + Hash + Clone> PerClientLimit<K> {
     /// Acquires a permit, or returns `None` if the client already holds `max` permits.
     pub(crate) fn try_acquire(&self, client: K, max: usize) -> Option<ClientPermit<K>> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.0);
         let count = counts.entry(client.clone()).or_default();
         if *count >= max {
             return None;
@@ -44,7 +46,7 @@ impl<K: Eq + Hash + Clone> PerClientLimit<K> {
 
 impl<K: Eq + Hash> Drop for ClientPermit<K> {
     fn drop(&mut self) {
-        let mut counts = self.limit.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.limit.0);
         if let Some(count) = counts.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {

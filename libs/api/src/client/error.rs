@@ -120,7 +120,7 @@ impl Tried {
         let unavailable = error.is_connect() && !error.is_timeout();
         Self {
             url: url.to_owned(),
-            outcome: root_cause(error),
+            outcome: reason(error),
             unavailable,
             slow: error.is_timeout(),
             cause: if is_certificate_error(error) {
@@ -277,14 +277,10 @@ fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-/// Returns the root cause. reqwest's own message only repeats the URL and says "error sending request".
-fn root_cause(error: &reqwest::Error) -> String {
+/// Why a request failed. reqwest's own message only repeats the URL and says "error sending request".
+fn reason(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "request timed out".to_owned();
     }
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
+    stor_host::root_cause(error)
 }

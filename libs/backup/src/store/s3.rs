@@ -14,6 +14,7 @@ use object_store::path::Path;
 use object_store::{
     BackoffConfig, GetOptions, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
 };
+use stor_host::root_cause;
 
 use super::http::Connector;
 use super::{Backend, Mode, Object, ObjectPage, Part, Patience, tls, too_large};
@@ -112,10 +113,6 @@ impl std::fmt::Debug for S3 {
 
 fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |error| (*error).source())
-}
-
-fn root_cause(error: &object_store::Error) -> String {
-    causes(error).last().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Returns the HTTP status of a failed request. `object_store` exposes it only as text.

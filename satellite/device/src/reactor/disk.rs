@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate, fdatasync};
 use rustix::io::{Errno, ReadWriteFlags, pread, pwrite, pwritev2};
+use stor_host::lock;
 
 use super::fair_queue::{FairQueue, Limits};
 use super::op::{DiskClass, Kind, Op, OpId, Sync};
@@ -110,7 +111,7 @@ impl Shared {
     /// Locks the state and ignores poisoning. A panic cannot leave a partial update, because every change is
     /// a single push or pop.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

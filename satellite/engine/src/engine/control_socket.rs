@@ -10,11 +10,12 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use stor_device::{Reactor, Waker, fd_passing};
+use stor_host::lock;
 use stor_host::log_limit::LogLimiter;
 use stor_replication::ids::{Epoch, Milestone, VolumeId};
 use stor_satellite_control::engine_control::{
@@ -123,7 +124,7 @@ impl AgentLink {
         loop {
             match self.take() {
                 Some(ToEngine::Configure(config)) => {
-                    let mut state = self.lock();
+                    let mut state = lock(&self.state);
                     state.epoch = Some(config.epoch);
                     state.forwards = config.forwards.then_some(config.attachment);
                     drop(state);
@@ -144,7 +145,7 @@ impl AgentLink {
 
     /// Records the promotion to primary at `epoch` and sends a new hello.
     pub(super) fn promoted(&self, epoch: Epoch) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         (state.epoch, state.forwards, state.hello_due) = (Some(epoch), None, true);
         drop(state);
         self.wake();
@@ -152,12 +153,12 @@ impl AgentLink {
 
     /// Returns the next message from the agent, if any.
     pub(super) fn take(&self) -> Option<ToEngine> {
-        self.lock().inbox.pop_front()
+        lock(&self.state).inbox.pop_front()
     }
 
     /// Queues a status report for the agent, if it differs from the last one.
     pub(super) fn report(&self, report: Report) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.report.as_ref() != Some(&report) {
             state.report = Some(report);
             state.report_due = true;
@@ -169,7 +170,7 @@ impl AgentLink {
     /// Sends a proposal. It is resent on each new connection until [`AgentLink::complete_proposal`] is called
     /// or a later proposal withdraws it.
     pub(super) fn propose(&self, id: u64, message: FromEngine) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let withdraws = matches!(&message, FromEngine::Propose { change, .. } if change.withdraws());
         if withdraws {
             let removes = |pending: &FromEngine| matches!(pending, FromEngine::Propose { change, .. } if change.removes());
@@ -183,26 +184,22 @@ impl AgentLink {
 
     /// Marks proposal `id` as complete because its outcome has arrived.
     pub(super) fn complete_proposal(&self, id: u64) {
-        self.lock().open.remove(&id);
+        lock(&self.state).open.remove(&id);
     }
 
     /// Queues NBD connections for the next engine. They close if no agent receives them.
     pub(super) fn pass_on(&self, connections: Vec<(NbdConnection, OwnedFd)>) {
-        self.lock().connections = connections;
+        lock(&self.state).connections = connections;
     }
 
     /// Queues the stop notification and waits up to two seconds for it to be sent to an agent.
     pub(super) fn stopped(&self, clean: bool, milestone: Milestone) {
-        self.lock().stopped = Some(FromEngine::Stopped { clean, milestone });
+        lock(&self.state).stopped = Some(FromEngine::Stopped { clean, milestone });
         self.wake();
         let until = Instant::now() + Duration::from_secs(2);
-        while !self.lock().stopped_sent && Instant::now() < until {
+        while !lock(&self.state).stopped_sent && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(2));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wake(&self) {
@@ -400,7 +397,7 @@ impl Thread {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

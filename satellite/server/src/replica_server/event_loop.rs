@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use stor_attach_token::VerifiedToken;
 use stor_device::{BufPool, Completion, Reactor, clock};
+use stor_host::lock;
 use stor_replication::body::Body;
 use stor_replication::ids::{ConnId, ReplicaId, VolumeId};
 use stor_replication::replica::Event;
@@ -32,7 +33,7 @@ use super::connections::{Conn, Connections, KIND, RECV, SEND, WORK};
 use super::reopen::Backoff;
 use super::replica::{Effects, Served, Tokens, Work};
 use super::report::change_key;
-use super::shared::{Handover, Mailbox, Shared, lock};
+use super::shared::{Handover, Mailbox, Shared};
 use super::snapshot_reads::is_snapshot_read;
 use super::{ReplicaSpec, ReplicaState};
 

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_replication::replica::Event;
 use stor_replication::time::Time;
 use stor_satellite_storage::pool::MIN_POOL_FREE_BYTES;
 
 use super::blocking::TaskResult;
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 
 /// Minimum interval between checks of one pool. Hundreds of its replicas may run out of space together, and
 /// each is polled once per second.

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_replication::replica::Event;
 use stor_satellite_storage::pool::file::snapshot::RestoreProgress;
 use stor_satellite_storage::pool::replica::open::OpenError;
 
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
 use super::replica::Served;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use super::{ReplicaSpec, ReplicaState};
 
 /// Maximum number of replicas of one pool that are created or opened concurrently, by all data threads. A

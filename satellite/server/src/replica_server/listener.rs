@@ -12,6 +12,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor};
+use stor_host::lock;
 use stor_host::log_limit::LogLimiter;
 use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::body::Body;
@@ -28,7 +29,7 @@ use super::connections::{ACCEPT, Connections, KIND, MAX_CONNECTIONS, RECV, SEND}
 use super::event_loop::{RESULT_QUEUE_CAPACITY, now, wait};
 use super::handshake::Handshakes;
 use super::relay::Relay;
-use super::shared::{Handover, Shared, lock};
+use super::shared::{Handover, Shared};
 use super::snapshot_reads::{ReadDone, Reader, is_snapshot_read};
 
 /// The reactor token of the unix socket.

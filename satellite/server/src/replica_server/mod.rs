@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use stor_attach_token::Keyring;
 use stor_device::{ReactorError, Waker};
+use stor_host::lock;
 use stor_replication::ids::{Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::metadata_format::{DataFormat, Superblock};
 use stor_replication::replica::{CacheBudget, ChecksumStatus};
@@ -55,8 +56,9 @@ use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use thiserror::Error;
 
+use self::shared::Shared;
+
 pub use self::engine_activity::EngineActivity;
-use self::shared::{Shared, lock};
 
 /// Upper limit for the number of data threads.
 pub const MAX_DATA_THREADS: usize = 64;

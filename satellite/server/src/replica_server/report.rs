@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use stor_host::lock;
 use stor_replication::ids::{Epoch, Milestone, View};
 
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
-use super::shared::lock;
 use super::{EngineActivity, ReplicaReport, ReplicaState, SuperblockInfo};
 
 impl Loop<'_> {

@@ -2,8 +2,9 @@
 //! releases, never for I/O.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use stor_host::lock;
 use stor_replication::resync_queue::{ResyncQueue, ends_resync, is_slot_request};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
@@ -49,7 +50,7 @@ impl ResyncSlots {
     }
 
     fn queue(&self) -> MutexGuard<'_, ResyncQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 }
 

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use stor_device::Waker;
+use stor_host::lock;
 use stor_replication::ids::{ConnId, Epoch, VolumeId};
 use stor_replication::replica::CacheBudget;
 use stor_satellite_network::channel::Detached;
@@ -27,11 +28,6 @@ use super::free_space::SpaceChecks;
 use super::placement::Placement;
 use super::resync_slots::ResyncSlots;
 use super::{MAX_DATA_THREADS, ReplicaReport, ReplicaSpec};
-
-/// Locks a mutex and ignores poisoning. A panic aborts a release build.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The node-wide state of a replica server.
 #[derive(Debug)]

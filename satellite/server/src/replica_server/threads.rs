@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use stor_device::{BackendChoice, Reactor, ReactorError, Waker};
+use stor_host::lock;
 use stor_replication::ids::VolumeId;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
@@ -18,7 +19,7 @@ use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use super::event_loop::{Key, Loop};
 use super::listener::Listener;
 use super::placement::Placement;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use super::{ReplicaSpec, StartError};
 
 /// Starts the listener thread. Returns its waker and the name of its I/O backend.

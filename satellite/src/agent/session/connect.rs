@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stor_host::root_cause;
 use stor_proto::Features;
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use tokio::sync::mpsc;
@@ -88,15 +89,4 @@ pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
         .http2_keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1)
         .keep_alive_while_idle(true))
-}
-
-/// Returns the message of the innermost source error. tonic itself only reports "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut last = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        last = inner.to_string();
-        source = inner.source();
-    }
-    last
 }

@@ -10,10 +10,11 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_encryption::{DataKey, Error, Passphrase};
+use stor_host::lock;
 use stor_replication::ids::VolumeId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -161,10 +162,6 @@ impl Keys {
             self.dir.join(name).display()
         )
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `work` on a blocking thread, which keeps the permit even if the caller is cancelled. Returns `None` at

@@ -5,8 +5,10 @@
 
 use std::io;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 /// Runs calls that may hang, one at a time, with a timeout.
 #[derive(Clone, Debug, Default)]
@@ -66,10 +68,6 @@ impl SerialExecutor {
         *deadline = Some(Instant::now() + timeout);
         Ok(Permit(Arc::clone(&self.0)))
     }
-}
-
-fn lock(deadline: &Mutex<Option<Instant>>) -> MutexGuard<'_, Option<Instant>> {
-    deadline.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

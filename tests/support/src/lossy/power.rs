@@ -6,6 +6,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::io::Errno;
+use stor_host::lock;
 
 use super::tree::Tree;
 
@@ -79,16 +80,13 @@ impl Power {
         }
     }
 
-    /// Ignores poisoning, because every change to the tree is complete when the lock is released.
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Blocks while the disk is frozen. Fails unless the power is on afterwards.
     pub(super) fn wait(&self) -> Result<Powered<'_>, Errno> {
         let (inner, _) = self
             .changed
-            .wait_timeout_while(self.lock(), FREEZE_TIMEOUT, |inner| inner.state == State::Frozen)
+            .wait_timeout_while(lock(&self.inner), FREEZE_TIMEOUT, |inner| {
+                inner.state == State::Frozen
+            })
             .unwrap_or_else(PoisonError::into_inner);
         match inner.state {
             State::On => Ok(Powered(inner)),
@@ -99,7 +97,7 @@ impl Power {
     /// Like [`Power::wait`], for a modifying request. Freezes the disk first if the configured number of
     /// changes is reached.
     pub(super) fn wait_to_change(&self) -> Result<Powered<'_>, Errno> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.rejects_changes {
             inner.rejected += 1;
             return Err(Errno::IO);
@@ -116,67 +114,67 @@ impl Power {
     }
 
     pub(super) fn reject_changes(&self, enabled: bool) {
-        self.lock().rejects_changes = enabled;
+        lock(&self.inner).rejects_changes = enabled;
     }
 
     pub(super) fn disable_fallocate(&self) {
-        self.lock().has_fallocate = false;
+        lock(&self.inner).has_fallocate = false;
     }
 
     pub(super) fn has_fallocate(&self) -> bool {
-        self.lock().has_fallocate
+        lock(&self.inner).has_fallocate
     }
 
     pub(super) fn rejected(&self) -> u64 {
-        self.lock().rejected
+        lock(&self.inner).rejected
     }
 
     pub(super) fn changes(&self) -> u64 {
-        self.lock().changes
+        lock(&self.inner).changes
     }
 
     /// Freezes the disk after `changes` more modifying requests.
     pub(super) fn freeze_after(&self, changes: u64) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.freeze_at = Some(inner.changes + changes);
     }
 
     pub(super) fn is_frozen(&self) -> bool {
-        self.lock().state == State::Frozen
+        lock(&self.inner).state == State::Frozen
     }
 
     /// Turns the power back on without losing data.
     pub(super) fn resume(&self) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         (inner.state, inner.freeze_at) = (State::On, None);
     }
 
     /// Blocks all requests from now on.
     pub(super) fn freeze(&self) {
-        self.lock().state = State::Frozen;
+        lock(&self.inner).state = State::Frozen;
     }
 
     /// Fails all blocked requests. Call this only after killing every process that could react to the error.
     pub(super) fn off(&self) {
-        self.lock().state = State::Off;
+        lock(&self.inner).state = State::Off;
         self.changed.notify_all();
     }
 
     /// Takes the content that the disk had when the power was lost.
     pub(super) fn take(&self) -> Tree {
-        std::mem::take(&mut self.lock().tree)
+        std::mem::take(&mut lock(&self.inner).tree)
     }
 
     pub(super) fn flushes(&self) -> Flushes {
-        self.lock().flushes
+        lock(&self.inner).flushes
     }
 
     pub(super) fn ignore_syncs_for(&self, ignored_suffixes: Vec<String>) {
-        self.lock().ignored_suffixes = ignored_suffixes;
+        lock(&self.inner).ignored_suffixes = ignored_suffixes;
     }
 
     pub(super) fn ignored_suffixes(&self) -> Vec<String> {
-        self.lock().ignored_suffixes.clone()
+        lock(&self.inner).ignored_suffixes.clone()
     }
 }
 

@@ -5,9 +5,11 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 use super::nbd::Nbd;
 use crate::error::{Exit, Failure};
@@ -204,10 +206,6 @@ impl Load {
         self.progress()?;
         Ok(written)
     }
-}
-
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn write_loop(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shared>) -> Written {

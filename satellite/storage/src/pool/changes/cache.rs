@@ -9,6 +9,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
+
 use super::ChangeMap;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::store::{Location, ReplicaStore};
@@ -126,7 +128,7 @@ impl ChangeMapCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Entry>> {
-        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.entries)
     }
 }
 

@@ -15,8 +15,9 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use stor_host::lock;
 use stor_replication::range::ByteRange;
 
 use crate::pool::data::ReplicaData;
@@ -129,10 +130,7 @@ fn scan_thin_pool(
 ) -> Source {
     let name = |(volume, snapshot, replica)| ThinStore::snapshot_name(volume, snapshot, replica);
     let result = store.changed_chunks(&name(snapshot), base.map(name).as_deref(), size);
-    let (pool, mut failing) = (
-        store.path(),
-        FAILING_POOLS.lock().unwrap_or_else(PoisonError::into_inner),
-    );
+    let (pool, mut failing) = (store.path(), lock(&FAILING_POOLS));
     match result {
         Ok(bitmap) => {
             failing.remove(&pool);

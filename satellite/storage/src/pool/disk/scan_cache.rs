@@ -10,9 +10,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use stor_host::mountinfo;
 
 use super::fingerprint::Fingerprint;
@@ -125,7 +126,7 @@ impl DiskScanCache {
     }
 
     fn lock_cached(&self) -> MutexGuard<'_, Option<CachedScan>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cached)
     }
 }
 

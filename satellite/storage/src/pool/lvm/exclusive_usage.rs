@@ -5,9 +5,11 @@
 //! often the longer it takes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use stor_host::lock;
 
 use super::dm_status::DmStatus;
 use super::thin_volumes::ThinStore;
@@ -61,10 +63,6 @@ impl ExclusiveUsage {
         }
         state.found.clone()
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn scan_metadata(shared: &Mutex<State>, store: &ThinStore, used: Used) {

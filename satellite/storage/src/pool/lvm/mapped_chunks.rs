@@ -4,9 +4,10 @@
 //! The chunks come from a scan of the pool's metadata, which runs in the background. No hole is known until
 //! it has succeeded. It fails if the volume allocates a chunk just as it starts, and is then repeated.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use stor_replication::range::ByteRange;
 
 use super::change_bitmap::ChangeBitmap;
@@ -84,8 +85,4 @@ impl MappedChunks {
         }
         *lock(&self.scan) = Scan::Done(mapped);
     }
-}
-
-fn lock(scan: &Mutex<Scan>) -> MutexGuard<'_, Scan> {
-    scan.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use stor_host::lock;
+
 use super::ThinError;
 use super::command::send_pool_message;
 use super::dm_status::mapped_name;
@@ -27,7 +29,7 @@ struct PoolLock(String);
 impl PoolLock {
     fn acquire(group: &str, pool: &str, timeout: Duration) -> Option<Self> {
         let name = mapped_name(group, pool);
-        let locked = LOCKED.lock().unwrap_or_else(PoisonError::into_inner);
+        let locked = lock(&LOCKED);
         let (mut locked, _) = UNLOCKED
             .wait_timeout_while(locked, timeout, |locked| locked.contains(&name))
             .unwrap_or_else(PoisonError::into_inner);
@@ -37,10 +39,7 @@ impl PoolLock {
 
 impl Drop for PoolLock {
     fn drop(&mut self) {
-        LOCKED
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.0);
+        lock(&LOCKED).remove(&self.0);
         UNLOCKED.notify_all();
     }
 }

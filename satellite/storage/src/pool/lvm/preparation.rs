@@ -6,9 +6,10 @@
 //! reports the preparations of a volume group together, once none is running.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use stor_host::lock;
 use stor_replication::replica::SnapshotError;
 
 use crate::pool::snapshots::SnapshotReplicaKey;
@@ -44,14 +45,14 @@ impl Preparations {
         group: &str,
         prepare: impl FnOnce() -> Result<(), SnapshotError> + Send + 'static,
     ) -> Result<(), SnapshotError> {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         if let Some(result) = response(&mut all, key, Instant::now()) {
             return result;
         }
         let thread = std::thread::Builder::new().name("prepare-snapshot".to_owned());
         let started = thread.spawn(move || {
             let result = prepare();
-            if let Some((_, state)) = self.lock().get_mut(&key) {
+            if let Some((_, state)) = lock(&self.0).get_mut(&key) {
                 *state = State::Finished(Instant::now(), result);
             }
         });
@@ -65,16 +66,12 @@ impl Preparations {
 
     /// Whether the placeholder is being created.
     pub(crate) fn is_running(&self, key: SnapshotReplicaKey) -> bool {
-        matches!(self.lock().get(&key), Some((_, State::Running)))
+        matches!(lock(&self.0).get(&key), Some((_, State::Running)))
     }
 
     /// Whether this process has created the placeholder.
     pub(crate) fn has_succeeded(&self, key: SnapshotReplicaKey) -> bool {
-        matches!(self.lock().get(&key), Some((_, State::Finished(_, Ok(())))))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        matches!(lock(&self.0).get(&key), Some((_, State::Finished(_, Ok(())))))
     }
 }
 

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
+use stor_host::lock;
+
 use super::thin_volumes::ThinStore;
 
 static LOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -41,7 +43,7 @@ impl Drop for SuspendLock {
 }
 
 fn locked() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    LOCKED.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&LOCKED)
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use stor_host::lock;
 use stor_replication::replica::FrozenTable;
 
+use super::PageFile;
 use super::place::Place;
-use super::{PageFile, lock};
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::store::ReplicaStore;
 

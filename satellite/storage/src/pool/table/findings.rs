@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex};
 
+use stor_host::lock;
 use stor_host::log_limit::SharedLogLimiter;
 use stor_replication::bitmap::Bitmap;
 use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 
-use super::lock;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::store::ReplicaStore;
 

@@ -17,7 +17,6 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::fs::{OFlags, copy_file_range};
 use stor_device::Buf;
@@ -106,8 +105,4 @@ fn slot_of(offset: u64) -> (u64, usize) {
         offset / PAGE_SPAN,
         usize::try_from(offset % PAGE_SPAN / SECTOR).unwrap_or(usize::MAX),
     )
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use stor_host::lock;
 use stor_replication::checksum::{
     ENTRIES, Entries, PAGE_SPAN, TableMaps, Verdict, decode_table_page, encode_table_page, span_of,
 };
@@ -12,7 +13,7 @@ use stor_replication::range::{ByteRange, REGION, SECTOR};
 use uuid::Uuid;
 
 use super::place::{Header, Place};
-use super::{PageFile, lock, slot_of};
+use super::{PageFile, slot_of};
 use crate::pool::checked::is_media_error;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::store::ReplicaStore;

@@ -5,12 +5,13 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::Mutex;
 
+use stor_host::lock;
 use stor_replication::checksum::{ENTRIES, Entries, TableMaps, decode_table_page, encode_table_page};
 use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::range::{ByteRange, REGION, SECTOR};
 
 use super::place::Place;
-use super::{PageFile, lock, slot_of};
+use super::{PageFile, slot_of};
 
 /// Maximum number of pages in memory. They cover 1 GiB of data.
 const MAX_CACHED_PAGES: usize = 256;
