@@ -31,22 +31,12 @@ use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::replica_server::{ReplicaState, Server};
 use stor_satellite_storage::pool::replica::ReplicaSpec;
 use stor_satellite_storage::pool::store::ReplicaStore;
+use stor_test_support::wait::wait_for;
 use stor_transport::nbd::client::Client;
 use tempfile::TempDir;
 use uuid::Uuid;
 
 const SIZE: u64 = 64 << 20;
-
-fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// Replica servers that run in the test process, each with one replica of the volume.
 struct Storage {

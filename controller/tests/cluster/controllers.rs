@@ -10,6 +10,7 @@ use stor_controller::server::{self, Running};
 use stor_controller::settings::{Settings, SetupOptions};
 use stor_pki::{Identity, JoinToken, PrivateKey, Trust};
 use stor_raft::Timing;
+use stor_test_support::wait;
 use tempfile::TempDir;
 
 use crate::satellite::Satellite;
@@ -207,13 +208,5 @@ pub(crate) async fn until(label: &str, condition: impl AsyncFnMut() -> bool) {
 }
 
 pub(crate) async fn until_within(limit: Duration, label: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(
-        tokio::time::timeout(limit, waiting).await.is_ok(),
-        "timed out waiting until: {label}"
-    );
+    wait::eventually(limit, label, async || condition().await.then_some(())).await;
 }

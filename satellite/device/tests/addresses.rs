@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use stor_device::interface::{self, Address};
 use stor_device::neighbour;
+use stor_test_support::wait::wait_for;
 
 const LOCAL: u32 = 100;
 const PEER: u32 = 101;
@@ -25,21 +26,15 @@ fn run(line: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 /// `peer` is the command that runs `ip` on the other machine.
 fn take_over(peer: &str, network: &str, suffix: &str, prefix: u8) {
     run(&format!("ip address add dev a {network}1{suffix}"));
     run(&format!("{peer} address add dev b {network}2{suffix}"));
     let link = interface::running(LOCAL).unwrap().unwrap();
     let [used, ip] = [2, 3].map(|host| format!("{network}{host}").parse().unwrap());
-    wait_until("the peer answers", || neighbour::is_in_use(link, used).unwrap());
+    wait_for("the peer answers", || {
+        neighbour::is_in_use(link, used).unwrap().then_some(())
+    });
     assert!(!neighbour::is_in_use(link, ip).unwrap());
 
     let is_assigned = || {
@@ -62,8 +57,8 @@ fn take_over(peer: &str, network: &str, suffix: &str, prefix: u8) {
         "{peer} neighbour add {ip} dev b lladdr 02:00:00:00:00:99 nud stale"
     ));
     neighbour::announce(link, ip).unwrap();
-    wait_until("the peer follows", || {
-        run(&format!("{peer} neighbour show {ip}")).contains("02:00:00:00:00:01")
+    wait_for("the peer follows", || {
+        (run(&format!("{peer} neighbour show {ip}")).contains("02:00:00:00:00:01")).then_some(())
     });
 
     for _ in 0..2 {
@@ -73,7 +68,7 @@ fn take_over(peer: &str, network: &str, suffix: &str, prefix: u8) {
     address.assign().unwrap();
     address.lifetime = Duration::from_secs(1);
     address.assign().unwrap();
-    wait_until("the address expires", || !is_assigned());
+    wait_for("the address expires", || (!is_assigned()).then_some(()));
 }
 
 #[test]
@@ -93,11 +88,13 @@ fn address_is_probed_assigned_announced_and_expires() {
             "ip link add name a index {LOCAL} address 02:00:00:00:00:01 up type veth peer name b index {PEER} netns {peer}"
         ));
         let peer = format!("nsenter --net=/proc/{peer}/ns/net ip");
-        wait_until("there is no link", || {
-            interface::running(LOCAL).unwrap().is_none()
+        wait_for("there is no link", || {
+            interface::running(LOCAL).unwrap().is_none().then_some(())
         });
         run(&format!("{peer} link set dev b up"));
-        wait_until("there is a link", || interface::running(LOCAL).unwrap().is_some());
+        wait_for("there is a link", || {
+            interface::running(LOCAL).unwrap().is_some().then_some(())
+        });
         take_over(&peer, "192.0.2.", "/24", 32);
         take_over(&peer, "2001:db8::", "/64 nodad", 128);
     });

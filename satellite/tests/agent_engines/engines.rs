@@ -24,9 +24,7 @@ async fn engine_starts_with_the_epoch_from_the_catalogue() {
 
 #[tokio::test]
 async fn crashed_engine_is_restarted_with_a_new_epoch() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     world.kill();
     world.wait_for_state(EngineState::Serving, 2).await;
     assert_eq!(world.catalogue.requests(), [World::restart(1)]);
@@ -37,9 +35,7 @@ async fn crashed_engine_is_restarted_with_a_new_epoch() {
 
 #[tokio::test]
 async fn engine_receives_its_attach_token_and_every_renewal() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     let has_token = |world: &World, token: &AttachToken| {
         let field = format!("\"right\":{}", serde_json::to_string(token).unwrap());
         world.engine_log().contains(&field).then_some(())
@@ -78,9 +74,7 @@ async fn engine_receives_its_attach_token_and_every_renewal() {
 
 #[tokio::test]
 async fn epoch_is_not_reused_while_controllers_are_offline() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
     let status = world.wait_for_state(EngineState::Starting, 1).await;
@@ -100,9 +94,7 @@ async fn epoch_is_not_reused_while_controllers_are_offline() {
 
 #[tokio::test]
 async fn restarted_agent_adopts_the_running_engine() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     let process = world.process();
     world.restart_agent().await;
     assert_eq!(
@@ -154,9 +146,7 @@ async fn proposal_outcome_carries_the_row_from_the_catalogue() {
 
 #[tokio::test]
 async fn stopped_engine_detaches_and_reports_a_clean_shutdown() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     world.stop();
     until("the volume is detached", || {
         world.catalogue.row().owner.is_none().then_some(())
@@ -173,14 +163,8 @@ async fn stopped_engine_detaches_and_reports_a_clean_shutdown() {
 
 #[tokio::test]
 async fn killed_engine_is_reported_as_an_unclean_shutdown() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
-    *world.catalogue.offline.lock().unwrap() = true;
-    world.kill();
-    world.wait_for_exit().await;
-    world.restart_agent().await;
-    *world.catalogue.offline.lock().unwrap() = false;
+    let mut world = World::serving(TransportKind::Socket).await;
+    world.crash_engine_and_agent(|_| {}).await;
     world.stop();
     until("the volume is detached", || {
         world.catalogue.row().owner.is_none().then_some(())
@@ -191,9 +175,7 @@ async fn killed_engine_is_reported_as_an_unclean_shutdown() {
 
 #[tokio::test]
 async fn engine_with_an_older_epoch_is_replaced() {
-    let mut world = World::new("db", TransportKind::Socket);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Socket).await;
     let old = world.process();
     {
         let mut row = world.catalogue.row.lock().unwrap();
@@ -257,9 +239,7 @@ async fn engine_is_rediscovered_after_its_volume_task_exits() {
 
 #[tokio::test]
 async fn node_shutdown_stops_engines_but_keeps_attachments() {
-    let mut world = World::new("db", TransportKind::Fuse);
-    world.serve();
-    world.wait_for_state(EngineState::Serving, 1).await;
+    let mut world = World::serving(TransportKind::Fuse).await;
     world.volumes.halt().await;
     assert_eq!(world.processes(), []);
     assert_eq!(world.devices.calls(), ["mount", "attach", "down"]);

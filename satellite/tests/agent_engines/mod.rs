@@ -11,6 +11,7 @@
 mod devices;
 mod engines;
 mod nbd;
+mod transports;
 mod ublk;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ use stor_satellite::desired::volume_row::Volume;
 use stor_satellite::desired::{Desired, DesiredEngine};
 use stor_satellite::state_dir::{Paths, StateDir};
 use stor_satellite_control::engine_control::Limits;
+use stor_test_support::wait;
 use tempfile::TempDir;
 use tokio::sync::{Notify, broadcast, mpsc};
 use uuid::Uuid;
@@ -45,17 +47,7 @@ const NODE: &str = "k1";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn until<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let waited = tokio::time::timeout(WAIT_TIMEOUT, async {
-        loop {
-            if let Some(found) = poll() {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
-    waited
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for: {condition}"))
+    wait::eventually(WAIT_TIMEOUT, condition, async || poll()).await
 }
 
 /// An in-memory catalogue with one volume.
@@ -427,6 +419,24 @@ impl World {
 
     fn status(&self) -> Option<EngineStatus> {
         self.volumes.status().into_iter().next()
+    }
+
+    /// A volume that is served in its first epoch.
+    async fn serving(transport: TransportKind) -> Self {
+        let mut world = Self::new("db", transport);
+        world.serve();
+        world.wait_for_state(EngineState::Serving, 1).await;
+        world
+    }
+
+    /// Ends both processes, so that neither sees what happens to the catalogue `meanwhile`.
+    async fn crash_engine_and_agent(&mut self, meanwhile: fn(&Self)) {
+        *self.catalogue.offline.lock().unwrap() = true;
+        self.kill();
+        self.wait_for_exit().await;
+        meanwhile(self);
+        self.restart_agent().await;
+        *self.catalogue.offline.lock().unwrap() = false;
     }
 
     async fn wait_for_state(&self, state: EngineState, epoch: u64) -> EngineStatus {

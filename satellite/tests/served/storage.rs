@@ -14,22 +14,12 @@ use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::replica_server::{ReplicaState, Server};
 use stor_satellite_storage::pool::replica::ReplicaSpec;
 use stor_satellite_storage::pool::store::ReplicaStore;
+pub(crate) use stor_test_support::wait::wait_for;
 use uuid::Uuid;
 
 pub(crate) const SIZE: u64 = 16 << 20;
 pub(crate) const REPLICA: ReplicaId = ReplicaId(1);
 pub(crate) const BLOCK: u32 = 4096;
-
-pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// A replica server with one replica.
 pub(crate) struct Storage {

@@ -16,6 +16,8 @@ pub const LONG: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Poll interval in a virtual machine, where each poll costs fifty times as much.
 const VM_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Poll interval for a condition within the test's own process, which costs little.
+const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Scales a timeout for this machine. In an emulated machine, everything may take several times as long.
 pub fn scaled(limit: Duration) -> Duration {
@@ -61,4 +63,40 @@ pub fn that<T>(
         }
         thread::sleep(interval);
     }
+}
+
+/// Polls often until `poll` returns a value. Panics after [`LONG`].
+pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        match poll() {
+            Some(found) => return found,
+            None => assert!(
+                start.elapsed() < scaled(LONG),
+                "timed out waiting for: {description}"
+            ),
+        }
+        thread::sleep(SHORT_POLL_INTERVAL);
+    }
+}
+
+/// Like [`wait_for`], in a runtime. The `limit` also ends a poll that hangs.
+#[expect(clippy::panic, reason = "only tests call it")]
+pub async fn eventually<T>(
+    limit: Duration,
+    description: &str,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> T {
+    let polling = async {
+        loop {
+            let started = Instant::now();
+            if let Some(found) = poll().await {
+                return found;
+            }
+            // A costly poll must leave time for what it waits for.
+            tokio::time::sleep((4 * started.elapsed()).clamp(SHORT_POLL_INTERVAL, POLL_INTERVAL)).await;
+        }
+    };
+    let found = tokio::time::timeout(scaled(limit), polling).await;
+    found.unwrap_or_else(|_| panic!("timed out waiting for: {description}"))
 }

@@ -38,14 +38,8 @@ async fn write_many(cluster: &Cluster, prefix: &str, count: usize) {
 }
 
 async fn wait_purged(cluster: &Cluster, id: u64, beyond: i64) {
-    let purged = async {
-        while first_index_in_log(&cluster.path(id)).await <= beyond {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(WAIT_TIMEOUT, purged)
-        .await
-        .expect("timed out waiting for the log to be purged");
+    let purged = async || (first_index_in_log(&cluster.path(id)).await > beyond).then_some(());
+    stor_test_support::wait::eventually(WAIT_TIMEOUT, "the log is purged", purged).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@ use stor_pki::{CertificateAuthority, DataStream};
 use stor_replication::ids::{CacheId, ConfigSeq, OpId};
 use stor_replication::wire::payloads::Roster;
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c, flags};
+use stor_test_support::wait::wait_for;
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -24,14 +25,6 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn volume(number: u8) -> VolumeId {
     VolumeId(Uuid::from_u128(number.into()))
-}
-
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }
 
 /// A replica server with one pool.
@@ -103,12 +96,16 @@ impl Node {
 
     fn serve(&self, volumes: &[u8]) {
         self.set(volumes);
-        wait_until("exactly these replicas are ready", || {
-            let report = self.server.report();
-            let ready = |one: &ReplicaReport| {
-                one.state == ReplicaState::Ready && volumes.iter().any(|number| volume(*number) == one.volume)
-            };
-            report.len() == volumes.len() && report.iter().all(ready)
+        wait_for("exactly these replicas are ready", || {
+            ({
+                let report = self.server.report();
+                let ready = |one: &ReplicaReport| {
+                    one.state == ReplicaState::Ready
+                        && volumes.iter().any(|number| volume(*number) == one.volume)
+                };
+                report.len() == volumes.len() && report.iter().all(ready)
+            })
+            .then_some(())
         });
     }
 
@@ -239,8 +236,8 @@ fn replicas_are_spread_over_threads_that_start_on_demand() {
     assert!(node.connect(Kind::Open, 2, 1).receive().is_err());
     assert!(node.connect(Kind::Open, 9, 1).receive().is_err());
     drop(engines);
-    wait_until("all connections are closed", || {
-        connections() + node.server.sessions() == 0
+    wait_for("all connections are closed", || {
+        (connections() + node.server.sessions() == 0).then_some(())
     });
 }
 
