@@ -58,7 +58,9 @@ fn take_over(peer: &str, network: &str, suffix: &str, prefix: u8) {
     ));
     neighbour::announce(link, ip).unwrap();
     wait_for("the peer follows", || {
-        (run(&format!("{peer} neighbour show {ip}")).contains("02:00:00:00:00:01")).then_some(())
+        run(&format!("{peer} neighbour show {ip}"))
+            .contains("02:00:00:00:00:01")
+            .then_some(())
     });
 
     for _ in 0..2 {

@@ -20,7 +20,7 @@ async fn device_is_removed_before_its_engine_once_it_is_unused() {
         world.serve();
         let status = world.wait_for_state(EngineState::Serving, 1).await;
         assert_eq!(status.device, "/dev/stor/db");
-        assert_eq!(status.transport, transport.name());
+        assert_eq!(status.transport, transport.as_str());
         assert_eq!(status.nbd_uri, "");
         assert_eq!(world.devices.calls(), create);
         // Only a ublk device exists before its engine, whose configuration has the index.
@@ -35,8 +35,10 @@ async fn device_is_removed_before_its_engine_once_it_is_unused() {
         })
         .await;
         assert_eq!(status.state(), EngineState::Stopping);
-        assert!(status.reason.starts_with("the device is in use: "), "{status:?}");
-        assert!(status.reason.ends_with("mounted on /data"), "{status:?}");
+        assert_eq!(
+            status.reason,
+            "the device is in use: /dev/loop7: mounted on /data"
+        );
         assert!(
             !status.fenced,
             "a mounted device must not be fenced by a normal stop"

@@ -97,15 +97,11 @@ impl Node {
     fn serve(&self, volumes: &[u8]) {
         self.set(volumes);
         wait_for("exactly these replicas are ready", || {
-            ({
-                let report = self.server.report();
-                let ready = |one: &ReplicaReport| {
-                    one.state == ReplicaState::Ready
-                        && volumes.iter().any(|number| volume(*number) == one.volume)
-                };
-                report.len() == volumes.len() && report.iter().all(ready)
-            })
-            .then_some(())
+            let report = self.server.report();
+            let ready = |one: &ReplicaReport| {
+                one.state == ReplicaState::Ready && volumes.iter().any(|number| volume(*number) == one.volume)
+            };
+            (report.len() == volumes.len() && report.iter().all(ready)).then_some(())
         });
     }
 
