@@ -132,6 +132,20 @@ fn clone_rollback_and_scrub_heal_a_damaged_copy_on_write_snapshot() -> anyhow::R
 }
 
 #[test]
+fn truncated_replica_repairs_the_other_and_is_repaired_by_it() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let fixture = Fixture::new(cluster)?;
+        let [first, second] = &fixture.files;
+        flip(second, MIB)?;
+        File::options().write(true).open(first)?.set_len(SIZE - 5000)?;
+        wait::until(wait::LONG, "the file has its length again", || {
+            Ok(fs::metadata(first).is_ok_and(|file| file.len() == SIZE))
+        })?;
+        fixture.scrub()
+    })
+}
+
+#[test]
 fn backup_and_export_use_the_intact_replica_or_fail() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let (fixture, target) = (Fixture::new(cluster)?, Target::directory()?);

@@ -10,6 +10,7 @@ use super::lvm::exclusive_usage::ExclusiveUsage;
 use super::lvm::{self, ThinError};
 use super::store::{Location, ReplicaStore};
 use super::table::place::Place;
+use super::table::truncation;
 
 /// Identifies a snapshot replica by volume, snapshot and replica.
 pub type SnapshotReplicaKey = (VolumeId, SnapshotId, ReplicaId);
@@ -32,7 +33,7 @@ pub enum SnapshotAction {
 pub struct SnapshotTask {
     /// What the node should do with the snapshot replica.
     pub action: SnapshotAction,
-    /// The snapshot's size in bytes. A shorter file is treated as missing.
+    /// The snapshot's size in bytes. A shorter file is extended, or else treated as missing.
     pub size: u64,
 }
 
@@ -87,7 +88,15 @@ impl SnapshotScanner {
             task.action != SnapshotAction::Delete || !Place::of_snapshot(store, *key).cancel_copy()
         });
         let found = match &store.0 {
-            Location::Directory(path) => self.files.reconcile(path, &work),
+            Location::Directory(path) => {
+                let mut found = self.files.reconcile(path, &work);
+                work.retain(|key, task| {
+                    found.get(key) == Some(&Ok(SnapshotPresence::Lost))
+                        && truncation::extend(store, *key, task.size).unwrap_or(false)
+                });
+                found.extend(self.files.reconcile(path, &work));
+                found
+            }
             Location::Thin(_) if work.is_empty() => BTreeMap::new(),
             Location::Thin(store) => {
                 match lvm::snapshot_scan::reconcile(store, &self.exclusive_usage, &work) {

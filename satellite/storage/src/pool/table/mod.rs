@@ -11,6 +11,7 @@ pub(super) mod place;
 pub(super) mod reader;
 #[cfg(test)]
 mod tests;
+pub(super) mod truncation;
 pub(super) mod writer;
 
 use std::fs::File;

@@ -16,7 +16,9 @@ use crate::pool::checked::is_damage;
 use crate::pool::data::ReplicaData;
 use crate::pool::file::snapshot::RestoreProgress;
 use crate::pool::replica::ReplicaSpec;
-use crate::pool::snapshots::{SnapshotAction, SnapshotReplicaKey, SnapshotScanner, SnapshotTask};
+use crate::pool::snapshots::{
+    SnapshotAction, SnapshotPresence, SnapshotReplicaKey, SnapshotScanner, SnapshotTask,
+};
 use crate::pool::store::ReplicaStore;
 
 const KEY: SnapshotReplicaKey = (
@@ -272,4 +274,44 @@ fn unverified_sector_of_staged_data_gets_no_entry() {
     let both = ByteRange::new(AT.offset, 2 * SECTOR);
     let verdicts = store.open_snapshot(KEY).unwrap().inspect(both).unwrap().verdicts;
     assert_eq!(verdicts, [Verdict::Unverified, Verdict::Verified]);
+}
+
+#[test]
+fn truncated_file_is_kept_if_the_table_shows_what_is_missing() {
+    let task = SnapshotTask {
+        action: SnapshotAction::Keep,
+        size: SIZE,
+    };
+    for (length, is_confirmed, is_kept) in [
+        (AT.offset + 9, true, true),
+        (AT.offset + 9, false, false),
+        (0, true, false),
+    ] {
+        let (_dir, store) = pool_with(|data| {
+            data.write(ByteRange::new(0, SECTOR), &DATA).unwrap();
+            if !is_confirmed {
+                data.mark_unverified(AT.offset).unwrap();
+            }
+        });
+        let file = File::options()
+            .write(true)
+            .open(store.snapshot_path(KEY))
+            .unwrap();
+        file.set_len(length).unwrap();
+        let found = SnapshotScanner::default()
+            .reconcile(&store, &[(KEY, task)].into())
+            .unwrap();
+        assert_eq!(
+            found[&KEY] != Ok(SnapshotPresence::Lost),
+            is_kept,
+            "{length} {is_confirmed}"
+        );
+        if is_kept {
+            let damaged: Vec<_> = store.findings(KEY, |found| found.damaged.iter().collect());
+            assert_eq!(damaged, [AT.offset / SECTOR]);
+            let data = store.open_snapshot(KEY).unwrap();
+            assert_eq!(data.read(ByteRange::new(0, SECTOR)).unwrap(), DATA);
+            assert!(is_damage(&data.read(AT).unwrap_err()));
+        }
+    }
 }
