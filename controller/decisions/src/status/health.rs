@@ -350,6 +350,20 @@ fn degraded_remedy(row: &volume::Volume, volume: &Volume, observed: &Observation
     remedies.join("; ")
 }
 
+/// `cause` is the remedy for the cause of an overdue creation. A rollback has a way out even if that cannot be fixed.
+fn creation_remedy(row: &volume::Volume, cause: Option<&str>) -> String {
+    if row.rolling_back {
+        return format!(
+            "{}, or repeat the rollback, which then skips the failed snapshot replica; to keep the volume's \
+             previous data instead: storctl snapshot rollback {}@SNAPSHOT --undo",
+            cause.unwrap_or("fix the reported error"),
+            row.name
+        );
+    }
+    let general = "fix the reported error, or delete the volume and create it again to get a new placement";
+    cause.unwrap_or(general).to_owned()
+}
+
 fn free_space_remedy(replica: &Replica) -> String {
     let Replica { pool, node, .. } = replica;
     format!("free space in pool {pool} on {node}: enlarge it, or delete volumes or snapshots in it")
@@ -418,21 +432,12 @@ pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Ob
              the data that it leaves behind",
             volume.name
         );
-        let create = if row.rolling_back {
-            format!(
-                "fix the reported error, or repeat the rollback, which then skips the failed snapshot \
-                 replica; to keep the volume's previous data instead: storctl snapshot rollback {}@SNAPSHOT \
-                 --undo",
-                volume.name
-            )
-        } else {
-            "fix the reported error, or delete the volume and create it again to get a new placement"
-                .to_owned()
-        };
         // The cause of an overdue operation has a more specific remedy.
         let cause = super::waits::overdue(row, observed)
             .first()
             .map(|wait| wait.remedy(row));
+        let create = creation_remedy(row, cause.as_deref());
+        let cause = cause.filter(|_| volume.state != VolumeState::Creating);
         let redundant = volume
             .replicas
             .iter()

@@ -64,6 +64,18 @@ fn overdue_attach_names_the_unreachable_replica_address() {
 }
 
 #[test]
+fn overdue_rollback_keeps_its_way_out() {
+    let mut row = detached();
+    (row.phase, row.rolling_back) = (row::VolumePhase::Creating, true);
+    let checks = overdue_status(&row, &Cluster::new()).checks;
+    let creating = checks.iter().find(|check| check.code == "VOLUME_CREATING");
+    assert!(
+        creating.is_some_and(|check| check.remedy.contains("repeat the rollback")),
+        "{checks:?}"
+    );
+}
+
+#[test]
 fn every_overdue_operation_raises_a_health_check() {
     type Change = fn(&mut row::Volume, &mut Cluster);
     let cases: [(&str, Change, &str, VolumeState); 9] = [
