@@ -249,11 +249,10 @@ impl World {
         if content.gap.is_some() || !content.is_owed() || !others.iter().any(is_whole) {
             return Ok(false);
         }
+        let cut = |length| File::options().write(true).open(&victim.data)?.set_len(length);
         let result = match harm {
-            "truncate" => File::options()
-                .write(true)
-                .open(&victim.data)
-                .and_then(|file| file.set_len(0)),
+            "truncate" => cut(0),
+            "shorten" => cut(100 * SECTOR + 1),
             "remove" => fs::remove_file(&victim.data),
             "remove-table" => fs::remove_file(&victim.table),
             _ => flip(&victim.table, &[maps::TABLE / SECTOR]),

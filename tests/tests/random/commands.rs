@@ -229,9 +229,10 @@ impl World {
                     .filter(|block| block.loss != Loss::None);
                 lost.for_each(|block| block.loss = Loss::Accepted);
             }),
-            ["volume", "set", _, "--replicas" | "--class", ..] | ["replica", "add" | "remove", ..] => {
+            ["volume", "set", _, "--replicas", ..] | ["replica", "add" | "remove", ..] => {
                 self.model.replicas.remove(&id);
             }
+            ["volume", "set", ..] if words.contains(&"--class") => _ = self.model.replicas.remove(&id),
             ["apply", ..] => self.model.replicas.clear(),
             _ => {}
         }

@@ -132,7 +132,7 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (PoolFaults, 2, "fill-pool HOLDER"),
     (Files, 3, "truncate|remove ATTACHED HOLDER"),
     (Files, 1, "truncate|remove VOLUME HOLDER"),
-    (Files, 1, "truncate|remove SNAPSHOT HOLDER"),
+    (Files, 1, "truncate|shorten|remove SNAPSHOT HOLDER"),
     (ReplicaDamage, 5, "damage VOLUME HOLDER OFFSET 1|3|300|300"),
     (ReplicaDamage, 1, "damage-table VOLUME HOLDER"),
     (SnapshotDamage, 3, "damage SNAPSHOT HOLDER OFFSET 1|1|3|300"),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::verdicts::invariant;
+use super::verdicts::{Outcome, invariant};
 use super::world::World;
 
 /// A cluster on which steps have run, and whether they kept the invariants.
@@ -16,7 +16,12 @@ pub(super) fn replay(steps: &[String]) -> anyhow::Result<Run> {
         .last()
         .is_none_or(|last| last != "settle")
         .then_some("settle");
-    let result = middle.chain(last).try_for_each(|step| world.step(step).map(drop));
+    let result = middle.chain(last).try_for_each(|step| {
+        if world.step(step)? == Outcome::Refused {
+            println!("refused or not applicable: {step}");
+        }
+        Ok(())
+    });
     Ok((world, result))
 }
 

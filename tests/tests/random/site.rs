@@ -93,10 +93,10 @@ impl Site {
             for (node, name) in STORAGE.into_iter().zip(file_systems) {
                 fs::create_dir_all(dir.join(node).join(EXTRA_POOL))?;
                 fs::create_dir(dir.join(node).join("pool"))?;
-                let kind = if name == "xfs" {
-                    reflink::XFS
-                } else {
-                    reflink::EXT4
+                let kind = match name {
+                    "xfs" => reflink::XFS,
+                    "ext4" => reflink::EXT4,
+                    _ => bail!("the file system `{name}` is neither xfs nor ext4"),
                 };
                 kind.mount_with_size(&dir.join(node).join("pool"), DISK_BYTES)?;
             }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use stor_api::objects::{Backup, ChecksumState, Health, Snapshot, SnapshotState, Status, VolumeDetails};
+use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::wait;
 
 use super::faults::Fault;
@@ -45,6 +46,34 @@ pub(super) struct World {
 /// The key of a backup in [`Model::kept`].
 pub(super) fn key_of(backup: &Backup) -> String {
     format!("backup of {}", backup.snapshot_id)
+}
+
+/// Refuses a step that could never apply, so that a list with a typing error does not pass.
+fn check_spelling(step: &str) -> anyhow::Result<()> {
+    let words: Vec<&str> = step.split(' ').collect();
+    for word in &words {
+        if let Some((_, number)) = word.split_once("@^").or(word.split_once("@%")) {
+            ensure!(number.parse::<usize>().is_ok(), "`{word}` must end with a number");
+        }
+    }
+    match words[..] {
+        [
+            "damage" | "truncate" | "shorten" | "remove" | "damage-table" | "remove-table",
+            _,
+            node,
+            ..,
+        ]
+        | ["fail-pool" | "fill-pool", node] => {
+            ensure!(STORAGE.contains(&node), "`{node}` is no storage node")
+        }
+        ["kill" | "stop" | "freeze" | "shift-clock", daemon, ..] => ensure!(
+            STORAGE.contains(&daemon) || [CLIENT, "c1", "c2", "c3"].contains(&daemon),
+            "`{daemon}` is no daemon"
+        ),
+        ["write" | "discard", _, _, "0"] => bail!("the number of blocks must be at least 1"),
+        _ => {}
+    }
+    Ok(())
 }
 
 impl World {
@@ -94,7 +123,9 @@ impl World {
     }
 
     fn dispatch(&mut self, step: &str) -> anyhow::Result<Outcome> {
+        check_spelling(step)?;
         let Some(line) = self.resolve(step) else {
+            self.note("not applicable");
             return Ok(Outcome::Refused);
         };
         let words: Vec<&str> = line.split(' ').collect();
@@ -112,7 +143,7 @@ impl World {
             }
             ["lose", volume, first] => self.lose(volume, first.parse()?)?,
             [
-                harm @ ("truncate" | "remove" | "damage-table" | "remove-table"),
+                harm @ ("truncate" | "shorten" | "remove" | "damage-table" | "remove-table"),
                 object,
                 node,
             ] => self.harm_file(harm, object, node)?,
