@@ -12,6 +12,7 @@ use crate::error::{Exit, Failure};
 use crate::output::confirm;
 
 /// A change that may be sent, because the command is not a dry run.
+#[derive(Debug)]
 #[must_use = "a change does nothing until it is sent"]
 pub struct Change<'a, R> {
     context: &'a Context,
@@ -106,7 +107,7 @@ impl<R: Clone> Change<'_, R> {
         }
         let steps = self.plan().await?.steps;
         let lines = steps.iter().map(|step| format!("will {}\n", printable(step)));
-        confirm(&(String::from_iter(lines) + warning), command)
+        confirm(&(lines.collect::<String>() + warning), command)
     }
 
     pub async fn send(self) -> Result<R, Failure> {

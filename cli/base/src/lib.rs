@@ -1,5 +1,10 @@
 //! What all commands of `storctl` share: the connection, sending a change, waiting, output and failures.
 
+#![expect(
+    missing_docs,
+    reason = "only the crates of storctl use it, and a name such as `Exit::Usage` says enough"
+)]
+
 mod batch;
 pub mod change;
 pub mod connection;

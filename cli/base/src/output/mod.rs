@@ -6,9 +6,9 @@ pub mod field;
 pub mod image_file;
 pub mod missing;
 pub mod progress;
-pub(super) mod selection;
+pub mod selection;
 mod sort;
-pub(super) mod table;
+pub mod table;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Arc, Mutex};
@@ -59,6 +59,7 @@ impl<'a> Done<'a> {
         }
     }
 
+    #[must_use]
     pub fn on(self, node: &'a str) -> Self {
         Self {
             node: Some(node),
@@ -102,11 +103,13 @@ impl Output {
         }
     }
 
+    #[must_use]
     pub fn with_selection(self, selection: Selection) -> Self {
         Self { selection, ..self }
     }
 
     /// The same settings, with the results kept for [`Self::take_captured`] instead of printed.
+    #[must_use]
     pub fn captured(&self) -> Self {
         Self {
             capture: Some(Arc::default()),
@@ -116,7 +119,7 @@ impl Output {
 
     /// Returns the results that were captured, in order.
     pub fn take_captured(&self) -> Vec<String> {
-        let take = |capture: &Mutex<_>| std::mem::take(&mut *lock(&capture));
+        let take = |capture: &Mutex<_>| std::mem::take(&mut *lock(capture));
         self.capture.as_deref().map(take).unwrap_or_default()
     }
 
@@ -124,7 +127,7 @@ impl Output {
         let Some(capture) = &self.capture else {
             return print(&text);
         };
-        lock(&capture).push(text);
+        lock(capture).push(text);
         Ok(())
     }
 

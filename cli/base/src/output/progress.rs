@@ -16,11 +16,13 @@ const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The display of one transfer. The bar is removed when it is dropped.
+#[derive(Debug)]
 pub struct Progress {
     operation: String,
     display: Display,
 }
 
+#[derive(Debug)]
 enum Display {
     Bar(ProgressBar),
     Lines {

@@ -23,7 +23,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The growing pause between two polls.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Backoff(Duration);
 
 impl Backoff {
