@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
 use storctl_base::{
-    connection, context, duration, error, existing, global_options, key_file, output, parse, snapshot_name,
-    wait, watch,
+    change, connection, context, duration, error, existing, global_options, key_file, output, parse,
+    snapshot_name, wait, watch,
 };
 use storctl_setup::{quickstart, setup};
 

@@ -6,7 +6,7 @@ use stor_api::client::{Client, Filter};
 use stor_api::objects::{Replica, ReplicaSpec, ReplicaState, Volume};
 
 use crate::commands::completion;
-use crate::commands::volume::replica_table;
+use crate::commands::volume::{replica_table, volume_and_replicas};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;

@@ -258,7 +258,6 @@ async fn note_missing_pools(context: &Context, names: &[String]) {
 }
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
-    let client = &context.client;
     let request = context.prepare(calls::delete_tenant(name)).await?;
     context.confirm(
         &format!("Tenant {name} will be deleted and its tokens revoked."),

@@ -10,7 +10,7 @@ use stor_api::objects::{Secret, Webhook, WebhookSpec};
 use stor_input::text::{self, printable};
 use uuid::Uuid;
 
-use crate::commands::remote::access::unreadable;
+use crate::commands::remote::access::{read_certificates, unreadable};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;

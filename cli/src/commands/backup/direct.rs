@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
 use super::decrypting_sink::DecryptingSink;
-use super::{BackupVerb, ListArgs, render};
+use super::{BackupVerb, ListArgs, backup_name, render};
 use crate::commands::remote::access::AccessArgs;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;

@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
     let Some(name) = args.name else {
         return in_place(context, &args.source, &args.into.unwrap_or_default()).await;
     };
-    let (client, OneBackup { backup, location }) = (&context.client, &args.source);
+    let OneBackup { backup, location } = &args.source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let existing = volume::check_existing(context, &name, args.if_exists).await?;
     let spec = RestoreSpec {
@@ -93,7 +93,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
 }
 
 async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result<(), Failure> {
-    let (client, OneBackup { backup, location }) = (&context.client, source);
+    let OneBackup { backup, location } = source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let request = context
         .prepare(calls::restore_backup_into(location.of(&remote, backup), volume))

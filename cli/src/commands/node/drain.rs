@@ -1,8 +1,8 @@
 //! `storctl node drain` and `storctl node lost`: evacuate a node and wait until it holds no replicas.
 
-use stor_api::calls;
+use stor_api::calls::{self, Call};
 use stor_api::client::Filter;
-use stor_api::objects::{PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopyState};
+use stor_api::objects::{Node, PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopyState};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -17,12 +17,17 @@ pub(super) enum Evacuation {
     Lost,
 }
 
+impl Evacuation {
+    fn call(self, name: &str) -> Call<Node> {
+        match self {
+            Self::Drain => calls::drain_node(name),
+            Self::Lost => calls::lose_node(name),
+        }
+    }
+}
+
 pub(super) async fn evacuate(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
-    let call = match mode {
-        Evacuation::Drain => calls::drain_node(name),
-        Evacuation::Lost => calls::lose_node(name),
-    };
-    let request = context.prepare(call).await?;
+    let request = context.prepare(mode.call(name)).await?;
     let plan = request.plan().await?;
     if mode == Evacuation::Lost && context.asks() {
         context.confirm(
@@ -93,7 +98,7 @@ async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -
     .await;
     match result {
         Err(failure) if failure.exit == Exit::TimedOut => {
-            let remaining = context.client.plan(request).await?.steps;
+            let remaining = context.client.send(mode.call(name).dry_run()).await?.steps;
             Err(failure.detail(remaining.join("\n")).help(
                 "the evacuation continues in the background; repeat the command with --dry-run to see the \
                  remaining and the blocked steps",

@@ -200,7 +200,6 @@ async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
-    let client = &context.client;
     context.send(calls::delete_node(name, force)).await?;
     context.out.done(
         &Done::new("node", name, "deleted"),

@@ -13,6 +13,7 @@ use stor_api::{calls, size};
 
 use crate::commands::completion;
 use crate::context::Context;
+use crate::duration::rounded;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};

@@ -12,6 +12,7 @@ use stor_api::objects::{
     BackupJob, BackupJobKind, BackupJobState, Schedule, ScheduleRun, ScheduleState, SnapshotState,
 };
 
+use crate::commands::backup::warn_of_unverified;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;

@@ -3,7 +3,7 @@
 
 use stor_api::client::Error;
 use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
-use stor_api::{calls, name};
+use stor_api::{calls, name, size};
 
 use crate::context::Context;
 use crate::error::Failure;

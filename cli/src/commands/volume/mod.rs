@@ -165,4 +165,4 @@ async fn find(client: &Client, name: &str) -> Result<VolumeDetails, Failure> {
 pub(crate) use clone::created_from_message;
 pub(crate) use create::{check_existing, restore_snapshot};
 pub(crate) use delete::{table as left_behind, tombstones};
-pub(crate) use render::replica_table;
+pub(crate) use render::{replica_table, volume_and_replicas};

@@ -3,6 +3,7 @@
 use stor_api::calls;
 use stor_api::objects::{ReplicaCountChange, Volume};
 
+use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::wait::{self, PollResult};
