@@ -7,11 +7,6 @@
 //!
 //! State that satellites observe (heartbeats, free space, progress) is not stored here.
 
-#![expect(
-    clippy::disallowed_fields,
-    reason = "this crate records what the verdicts are made from"
-)]
-
 pub mod audit;
 pub mod command;
 mod context;

@@ -123,7 +123,7 @@ async fn create_at(
         .map_err(|error| unusable(&error))
 }
 
-async fn identify(path: &Path) -> Result<Option<(Uuid, stor_catalogue::recovery::Timeline)>, sqlx::Error> {
+async fn identify(path: &Path) -> Result<Option<(Uuid, recovery::Timeline)>, sqlx::Error> {
     let options = sqlx::sqlite::SqliteConnectOptions::new()
         .filename(path)
         .read_only(true)
