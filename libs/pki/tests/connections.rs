@@ -36,6 +36,12 @@ async fn read_greeting(connector: &Connector, address: &str) -> Result<Vec<u8>, 
     Ok(greeting)
 }
 
+/// `reason` is the name of an error of rustls.
+async fn assert_refused(connector: &Connector, address: &str, reason: &str) {
+    let error = format!("{:?}", read_greeting(connector, address).await.unwrap_err());
+    assert!(error.contains(reason), "expected {reason}: {error}");
+}
+
 async fn greet(incoming: &mut Incoming) -> Caller {
     let mut stream: TlsConnection = incoming.next().await.unwrap().unwrap();
     stream.write_all(b"hello").await.unwrap();
@@ -86,16 +92,18 @@ async fn wrong_identity_or_foreign_ca_is_rejected() {
     // A certificate with the same name from another CA is rejected, both for a server and for a client.
     let foreign_trust = trust(&foreign, &c1);
     let (other_address, _incoming) = listen(&foreign_trust).await;
-    assert!(
-        read_greeting(&Connector::to(&client, &c1).unwrap(), &other_address)
-            .await
-            .is_err()
-    );
-    assert!(
-        read_greeting(&Connector::to(&foreign_trust, &c1).unwrap(), &address)
-            .await
-            .is_err()
-    );
+    assert_refused(
+        &Connector::to(&client, &c1).unwrap(),
+        &other_address,
+        "BadSignature",
+    )
+    .await;
+    assert_refused(
+        &Connector::to(&foreign_trust, &c1).unwrap(),
+        &address,
+        "BadSignature",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -112,10 +120,10 @@ async fn pinned_ca_verifies_controller_without_client_certificate() {
         (&b"hello"[..], None)
     );
     let other = Connector::pinned(foreign.pin()).unwrap();
-    assert!(read_greeting(&other, &address).await.is_err());
+    assert_refused(&other, &address, "UnknownIssuer").await;
     // A node is not accepted as a controller, although the same CA signed its certificate.
     let (address, _incoming) = listen(&trust(&ca, &Identity::node("s1"))).await;
-    assert!(read_greeting(&connector, &address).await.is_err());
+    assert_refused(&connector, &address, "NotValidForName").await;
 }
 
 #[tokio::test]
@@ -133,7 +141,7 @@ async fn replaced_credentials_apply_to_new_connections() {
     server
         .replace(Credentials::issue(&new, &c1, &[]).unwrap())
         .unwrap();
-    assert!(read_greeting(&connector, &address).await.is_err());
+    assert_refused(&connector, &address, "BadSignature").await;
     client
         .replace(Credentials::issue(&new, &s1, &[]).unwrap())
         .unwrap();
@@ -161,7 +169,10 @@ fn ca_and_credentials_survive_store_and_load() {
     assert_eq!(read.roots(), [ca.certificate().clone()]);
     Trust::new(read).unwrap();
     std::fs::write(&path, "nonsense").unwrap();
-    assert!(Credentials::load(&path).is_err());
+    assert!(matches!(
+        Credentials::load(&path),
+        Err(stor_pki::CredentialsError::Invalid(_))
+    ));
 }
 
 #[tokio::test]
@@ -179,16 +190,17 @@ async fn requested_alternative_names_cannot_impersonate_a_controller() {
         let (address, _incoming) = listen(&server).await;
         let client = trust(&ca, &Identity::node("k1"));
         let other = Connector::to(&client, &Identity::controller("c1")).unwrap();
-        assert!(read_greeting(&other, &address).await.is_err(), "{identity}");
+        assert_refused(&other, &address, "NotValidForName").await;
     }
     let node = Trust::new(Credentials::issue(&ca, &Identity::node("s1"), &names).unwrap()).unwrap();
     let (address, _incoming) = listen(&node).await;
     let client = trust(&ca, &Identity::node("k1"));
-    assert!(
-        read_greeting(&Connector::to_any(&client, Role::Controller), &address)
-            .await
-            .is_err()
-    );
+    assert_refused(
+        &Connector::to_any(&client, Role::Controller),
+        &address,
+        "NotValidForName",
+    )
+    .await;
 }
 
 /// Issues credentials from the new CA that also trust the old CA, as during a CA rotation.
@@ -265,14 +277,10 @@ async fn cross_signed_ca_is_trusted_until_rotation_finishes() {
         Trust::new(Credentials::new(&key, certificate, vec![new.certificate().clone()]).unwrap()).unwrap()
     };
     let to_c1 = |trust: &Trust| Connector::to(trust, &c1).unwrap();
-    assert!(read_greeting(&to_c1(&forged(&c1)), &address).await.is_err());
-    assert!(read_greeting(&pinned(&old), &address).await.is_err());
+    assert_refused(&to_c1(&forged(&c1)), &address, "DecryptError").await;
+    assert_refused(&pinned(&old), &address, "UnknownIssuer").await;
     let (other_address, _incoming) = listen(&forged(&c1)).await;
-    assert!(
-        read_greeting(&to_c1(&new_ca_only(&s1)), &other_address)
-            .await
-            .is_err()
-    );
+    assert_refused(&to_c1(&new_ca_only(&s1)), &other_address, "BadSignature").await;
     assert!(!data_connects(&forged(&s1), &new_ca_only(&s2), "s2"));
     assert!(!data_connects(&new_ca_only(&s2), &forged(&s1), "s1"));
 }
@@ -304,7 +312,7 @@ async fn revoked_key_is_rejected_as_client_and_as_server() {
             .replace(credentials.with_trust_bundle(&trust_bundle).unwrap())
             .unwrap();
     }
-    assert!(read_greeting(&connector, &address).await.is_err());
+    assert_refused(&connector, &address, "CertificateRevoked").await;
     assert!(!data_connects(&revoked_node, &other, "s2") && !data_connects(&other, &revoked_node, "s1"));
     // The trust bundle and the revoked keys are stored in the credentials file, which engines read.
     let dir = tempfile::tempdir().unwrap();

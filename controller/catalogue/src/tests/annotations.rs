@@ -141,7 +141,10 @@ async fn annotation_belongs_to_the_owner_of_the_volume() {
     }
     // Not even an equal value reveals anything.
     assert!(is_taken(run_as(&mut c, b, set(Volume, "v1", "x", 0)).await));
-    assert!(run_as(&mut c, b, delete(Volume, "v1")).await.is_err());
+    assert!(matches!(
+        run_as(&mut c, b, delete(Volume, "v1")).await,
+        Err(Rejected::NotFound { .. })
+    ));
     let revision = get(&mut c, Volume, "v1").await.unwrap().revision;
     run_as(&mut c, None, set(Volume, "v1", "y", revision))
         .await
@@ -202,9 +205,15 @@ async fn annotation_of_a_shared_object_is_read_only_for_tenants() {
         (Pool, "sp01@s1"),
         (Cluster, "x"),
     ] {
-        assert!(run_as(&mut c, Some("a"), set(kind, name, "", 0)).await.is_err());
+        assert!(matches!(
+            run_as(&mut c, Some("a"), set(kind, name, "", 0)).await,
+            Err(Rejected::Exists { .. })
+        ));
         run_as(&mut c, None, set(kind, name, "", 0)).await.unwrap();
-        assert!(run_as(&mut c, Some("a"), delete(kind, name)).await.is_err());
+        assert!(matches!(
+            run_as(&mut c, Some("a"), delete(kind, name)).await,
+            Err(Rejected::NotFound { .. })
+        ));
     }
     assert_eq!(visible(&mut c, "a").await, ["class/c", "node/k1", "pool/sp01@s1"]);
     assert_eq!(visible(&mut c, "b").await, ["class/c", "pool/sp01@s1"]);

@@ -35,10 +35,16 @@ async fn repeated_request_joins_the_rollout_and_another_is_rejected() {
         c.run(Action::UpgradeEngines(new(""))).await,
         Ok(Outcome::Unchanged)
     );
-    assert!(c.run(Action::UpgradeEngines(new("on k1"))).await.is_err());
-    assert!(c.run(Action::RollBackEngines(new(""))).await.is_err());
+    assert!(matches!(
+        c.run(Action::UpgradeEngines(new("on k1"))).await,
+        Err(Rejected::State { .. })
+    ));
+    assert!(matches!(
+        c.run(Action::RollBackEngines(new(""))).await,
+        Err(Rejected::State { .. })
+    ));
     let finish = advance(&mut c, RolloutStep::Finish).await;
-    assert!(c.run(finish).await.is_err());
+    assert!(matches!(c.run(finish).await, Err(Rejected::State { .. })));
     assert_eq!(
         c.run(Action::RollBackEngines(new(""))).await,
         Ok(Outcome::Created)
@@ -56,7 +62,7 @@ async fn abort_rolls_back_every_started_change_and_no_other() {
     assert_eq!(c.desired("k1").await, c.index);
     let (logged, _) = changes::since(&mut c.conn, position).await.unwrap().unwrap();
     assert!(logged.contains(&id(1)));
-    assert!(c.run(start).await.is_err());
+    assert!(matches!(c.run(start).await, Err(Rejected::Revision { .. })));
     advance(&mut c, RolloutStep::Record(vec![(0, ChangeEnd::Done(2))])).await;
     let abort = Action::AbortEngineUpgrade(AbortEngineUpgrade {
         expect: None,
@@ -70,7 +76,10 @@ async fn abort_rolls_back_every_started_change_and_no_other() {
     let left = changes(&mut c.conn).await.unwrap();
     let left: Vec<_> = left.iter().map(|one| (one.node.as_str(), one.state)).collect();
     assert_eq!(left, [("k1", ChangeState::Pending), ("s1", ChangeState::Pending)]);
-    assert!(c.run(Action::UpgradeEngines(new(""))).await.is_err());
+    assert!(matches!(
+        c.run(Action::UpgradeEngines(new(""))).await,
+        Err(Rejected::State { .. })
+    ));
 }
 
 #[tokio::test]
@@ -80,5 +89,8 @@ async fn rollout_requires_all_controllers_to_be_upgraded() {
     c.run(Action::RaiseFeatureVersion { to: CLASS_TIMEOUTS })
         .await
         .unwrap();
-    assert!(c.run(Action::UpgradeEngines(new(""))).await.is_err());
+    assert!(matches!(
+        c.run(Action::UpgradeEngines(new(""))).await,
+        Err(Rejected::State { .. })
+    ));
 }

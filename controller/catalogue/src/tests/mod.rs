@@ -239,16 +239,16 @@ async fn replaying_the_log_produces_the_same_database() {
     .await
     .unwrap();
     c.run(replica_removed("s1", 4, 0)).await.unwrap();
-    assert!(
+    assert!(matches!(
         c.run(Action::DeleteVolume(DeleteVolume {
             name: "v3".into(),
             expect: None,
             absent: false,
             force: None,
         }))
-        .await
-        .is_err()
-    );
+        .await,
+        Err(Rejected::InUse { .. })
+    ));
 
     c.run(Action::PoolsObserved(PoolsObserved {
         node: "s1".into(),

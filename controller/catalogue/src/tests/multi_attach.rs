@@ -194,7 +194,13 @@ async fn failed_primary_is_fenced_and_can_return_as_secondary() {
         owner: "k1".into(),
         expect: Epoch(1),
     };
-    assert!(c.run(change(1, late, "k1")).await.is_err());
+    assert!(matches!(
+        c.run(change(1, late, "k1")).await,
+        Err(Rejected::View {
+            rejection: Rejection::NotOwner { .. },
+            ..
+        })
+    ));
     // The engine on k1 may keep running until the engine on s2 serves the volume.
     let early = c.run(Action::Attach(shared("k1", 2))).await.unwrap_err();
     assert!(early.to_string().contains("is being detached"), "{early}");

@@ -70,19 +70,22 @@ async fn visit(c: &mut Catalogue, name: &str, rejoins: bool) -> Action {
 async fn only_an_unused_offline_node_that_can_rejoin_expires() {
     let mut c = with_tenant().await;
     let during_upgrade = visit(&mut c, "w1", true).await;
-    assert!(c.run(during_upgrade.clone()).await.is_err());
+    assert!(matches!(
+        c.run(during_upgrade.clone()).await,
+        Err(Rejected::State { .. })
+    ));
     upgrade(&mut c).await;
-    assert!(c.run(during_upgrade).await.is_err());
+    assert!(matches!(c.run(during_upgrade).await, Err(Rejected::State { .. })));
 
     let outdated = visit(&mut c, "w1", true).await;
     let expire = visit(&mut c, "w1", true).await;
-    assert!(c.run(outdated).await.is_err());
+    assert!(matches!(c.run(outdated).await, Err(Rejected::State { .. })));
     assert_eq!(c.run(expire).await, Ok(Outcome::Changed));
     assert_eq!(node::node(&mut c.conn, "w1").await.unwrap(), None);
     assert!(ca::is_revoked(&mut c.conn, "w1").await.unwrap());
 
     let old_release = visit(&mut c, "w2", false).await;
-    assert!(c.run(old_release).await.is_err());
+    assert!(matches!(c.run(old_release).await, Err(Rejected::State { .. })));
 
     let in_use = visit(&mut c, "w3", true).await;
     c.conn.execute("UPDATE volumes SET owner = 'w3'").await.unwrap();

@@ -65,7 +65,10 @@ async fn lost_replica_can_be_rebuilt_in_its_replaced_pool() {
             replaces: Some(ReplicaId(0)),
         })
     };
-    assert!(c.run(rebuild(4)).await.is_err());
+    assert!(matches!(
+        c.run(rebuild(4)).await,
+        Err(Rejected::PlacementStale { .. })
+    ));
     assert!(matches!(
         c.run(replace("s1", 3, false)).await,
         Err(Rejected::Revision { .. })

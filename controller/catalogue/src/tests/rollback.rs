@@ -24,11 +24,11 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
         })
     };
     assert!(
-        c.run(roll_back(0, &[0, 1])).await.is_err(),
+        matches!(c.run(roll_back(0, &[0, 1])).await, Err(Rejected::State { .. })),
         "the volume was attached after the expected epoch"
     );
     assert!(
-        c.run(roll_back(1, &[])).await.is_err(),
+        matches!(c.run(roll_back(1, &[])).await, Err(Rejected::State { .. })),
         "no snapshot replica was given"
     );
     assert_eq!(
@@ -37,7 +37,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
     );
     let during_snapshot = c.run(roll_back(1, &[0])).await;
     assert!(
-        during_snapshot.is_err(),
+        matches!(during_snapshot, Err(Rejected::State { .. })),
         "the rollback would destroy the data of the pending snapshot: {during_snapshot:?}"
     );
     c.run(Action::FailSnapshots(FailSnapshots {

@@ -135,9 +135,12 @@ async fn creation_is_idempotent_and_needs_its_target_and_the_feature_version() {
 async fn repeated_commands_do_not_repeat_a_run() {
     let mut c = scheduled().await;
     c.run(start(NIGHTLY, 2)).await.unwrap();
-    assert!(c.run(start(NIGHTLY, 2)).await.is_err());
+    assert!(matches!(
+        c.run(start(NIGHTLY, 2)).await,
+        Err(Rejected::State { .. })
+    ));
     assert!(
-        c.run(start(NIGHTLY, 3)).await.is_err(),
+        matches!(c.run(start(NIGHTLY, 3)).await, Err(Rejected::State { .. })),
         "the run has volumes left"
     );
     let first = Action::ContinueScheduleRun(RunBatch {
@@ -152,7 +155,7 @@ async fn repeated_commands_do_not_repeat_a_run() {
     }))
     .await
     .unwrap();
-    assert!(c.run(first.clone()).await.is_err());
+    assert!(matches!(c.run(first.clone()).await, Err(Rejected::State { .. })));
     let last = RunBatch {
         after: "v1".into(),
         volumes: Vec::new(),
@@ -160,7 +163,7 @@ async fn repeated_commands_do_not_repeat_a_run() {
     };
     c.run(Action::ContinueScheduleRun(last)).await.unwrap();
     for late in [first, start(NIGHTLY, 2), start(NIGHTLY, 1)] {
-        assert!(c.run(late).await.is_err());
+        assert!(matches!(c.run(late).await, Err(Rejected::State { .. })));
     }
     complete(&mut c, NIGHTLY, 3).await;
     assert_eq!(live(&mut c).await, ["nightly-3"]);
@@ -200,7 +203,10 @@ async fn snapshots_of_a_deleted_schedule_or_an_earlier_volume_are_kept() {
     )
     .await;
     complete(&mut c, recreated, 3).await;
-    assert!(c.run(prune(NIGHTLY, 3, &[snap(1)])).await.is_err());
+    assert!(matches!(
+        c.run(prune(NIGHTLY, 3, &[snap(1)])).await,
+        Err(Rejected::NotFound { .. })
+    ));
     c.run(prune(recreated, 3, &[snap(1), snap(2)])).await.unwrap();
     assert_eq!(live(&mut c).await, ["nightly-1", "nightly-2", "nightly-3"]);
 }
@@ -270,7 +276,7 @@ async fn nothing_runs_while_the_catalogue_is_unverified() {
         Action::ContinueScheduleRun(batch(NIGHTLY, 3)),
     ] {
         execute(&mut c, "UPDATE volumes SET doubt = 1").await;
-        assert!(c.run(action.clone()).await.is_err());
+        assert!(matches!(c.run(action.clone()).await, Err(Rejected::State { .. })));
         execute(&mut c, "UPDATE volumes SET doubt = 0").await;
         assert_eq!(c.run(action).await, Ok(Outcome::Changed));
     }

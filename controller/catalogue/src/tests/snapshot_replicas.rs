@@ -237,14 +237,14 @@ async fn old_snapshot_replica_stays_until_every_replica_has_one() {
     }
     assert_eq!(c.run(rebuild(2)).await, Ok(Outcome::Changed));
     assert!(
-        c.run(drop_snapshot_replica(1)).await.is_err(),
+        matches!(c.run(drop_snapshot_replica(1)).await, Err(Rejected::State { .. })),
         "the rebuild is not complete"
     );
     c.run(report("s3", &[], &[2])).await.unwrap();
     assert!(is_misplaced(&mut c).await);
     assert_eq!(c.run(drop_snapshot_replica(1)).await, Ok(Outcome::Changed));
     assert!(
-        c.run(drop_snapshot_replica(0)).await.is_err(),
+        matches!(c.run(drop_snapshot_replica(0)).await, Err(Rejected::State { .. })),
         "its volume replica still exists"
     );
     assert_eq!(

@@ -48,7 +48,13 @@ async fn snapshot_is_ready_when_current_engine_reports_it() {
         config: ConfigSeq(0),
     };
     assert!(
-        c.run(ready(id, 1, old)).await.is_err(),
+        matches!(
+            c.run(ready(id, 1, old)).await,
+            Err(Rejected::View {
+                rejection: Rejection::ViewChanged { .. },
+                ..
+            })
+        ),
         "a report from another epoch must be rejected"
     );
     let incomplete = Change::SnapshotReady {
@@ -58,7 +64,13 @@ async fn snapshot_is_ready_when_current_engine_reports_it() {
         copying: Vec::new(),
     };
     assert!(
-        c.run(change_of(1, incomplete)).await.is_err(),
+        matches!(
+            c.run(change_of(1, incomplete)).await,
+            Err(Rejected::View {
+                rejection: Rejection::SnapshotIncomplete { .. },
+                ..
+            })
+        ),
         "a report that omits an in-sync replica must be rejected"
     );
     row(c.run(ready(id, 1, view())).await);
@@ -78,7 +90,13 @@ async fn snapshot_is_ready_when_current_engine_reports_it() {
         replica: None,
     };
     assert!(
-        c.run(change_of(1, late)).await.is_err(),
+        matches!(
+            c.run(change_of(1, late)).await,
+            Err(Rejected::View {
+                rejection: Rejection::NoSuchSnapshot { .. },
+                ..
+            })
+        ),
         "a ready snapshot must not become failed"
     );
     assert_eq!(load_snapshot(&mut c, id).await.phase, SnapshotPhase::Ready);
@@ -98,7 +116,13 @@ async fn snapshot_group_is_all_or_nothing() {
     );
     assert!(load_snapshot(&mut c, of(1, 1)).await.awaits_commit());
     assert!(
-        c.run(ready(of(1, 1), 1, view())).await.is_err(),
+        matches!(
+            c.run(ready(of(1, 1), 1, view())).await,
+            Err(Rejected::View {
+                rejection: Rejection::NoSuchSnapshot { .. },
+                ..
+            })
+        ),
         "no snapshot may be taken before all volumes are quiesced"
     );
     let commit = |batch| Action::CommitSnapshots {
@@ -408,7 +432,13 @@ async fn pending_snapshot_is_rejected_after_volume_grows() {
     row(c.run(grow).await);
     let late = c.run(ready(of(1, 1), 1, view())).await;
     assert!(
-        late.is_err(),
+        matches!(
+            late,
+            Err(Rejected::View {
+                rejection: Rejection::NoSuchSnapshot { .. },
+                ..
+            })
+        ),
         "the snapshot would be 10 GiB but its replicas larger: {late:?}"
     );
 }

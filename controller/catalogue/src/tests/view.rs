@@ -347,7 +347,7 @@ async fn attached_volumes_per_node_are_limited() {
     });
     row(c.run(force).await);
     assert!(
-        c.run(attach_k1(3, 0, false)).await.is_err(),
+        matches!(c.run(attach_k1(3, 0, false)).await, Err(Rejected::Quota { .. })),
         "a fenced attachment may still write and must count against the limit"
     );
     let fenced = Action::ChangeSecondary(ChangeSecondary {

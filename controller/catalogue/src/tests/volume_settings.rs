@@ -55,11 +55,17 @@ async fn volume_is_unformatted_until_a_workload_may_have_written() {
     row(c.run(Action::Attach(formats(1, "k1", 2))).await);
 
     assert!(
-        c.run(mark_initialized(1, "k1", 2)).await.is_err(),
+        matches!(
+            c.run(mark_initialized(1, "k1", 2)).await,
+            Err(Rejected::State { .. })
+        ),
         "a report from an old epoch is rejected"
     );
     assert!(
-        c.run(mark_initialized(1, "s1", 3)).await.is_err(),
+        matches!(
+            c.run(mark_initialized(1, "s1", 3)).await,
+            Err(Rejected::State { .. })
+        ),
         "a report from another node is rejected"
     );
     let before = c.desired("k1").await;
@@ -190,7 +196,10 @@ async fn properties_and_rate_limits_are_stored() {
     );
     let many: Vec<(String, String)> = (0..65).map(|n| (format!("k{n}"), "v".into())).collect();
     let many: Vec<(&str, &str)> = many.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    assert!(c.run(set_properties(&many)).await.is_err(), "too many properties");
+    assert!(
+        matches!(c.run(set_properties(&many)).await, Err(Rejected::State { .. })),
+        "too many properties"
+    );
 
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     let before = c.desired("k1").await;
