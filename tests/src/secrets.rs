@@ -176,7 +176,7 @@ fn scan(command_lines: &Mutex<BTreeSet<Vec<u8>>>) -> io::Result<()> {
         if let Ok(line) = fs::read(entry?.path().join("cmdline"))
             && !line.is_empty()
         {
-            lock(&command_lines).insert(line);
+            lock(command_lines).insert(line);
         }
     }
     Ok(())

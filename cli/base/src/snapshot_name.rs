@@ -38,3 +38,18 @@ pub fn new_snapshot(text: &str) -> Result<Name, String> {
     name::check(Kind::Snapshot, &snapshot.name).map_err(|e| e.to_string())?;
     Ok(snapshot)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_references_are_validated() {
+        let name = existing("db1@a").unwrap();
+        assert_eq!((name.volume.as_str(), name.name.as_str()), ("db1", "a"));
+        for bad in ["db1", "@a", "db1@", ""] {
+            assert!(existing(bad).is_err(), "{bad}");
+        }
+        assert!(new_snapshot("db1@No").is_err());
+    }
+}

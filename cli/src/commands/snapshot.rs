@@ -432,14 +432,4 @@ mod tests {
         );
         insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());
     }
-
-    #[test]
-    fn snapshot_references_are_validated() {
-        let name = existing("db1@a").unwrap();
-        assert_eq!((name.volume.as_str(), name.name.as_str()), ("db1", "a"));
-        for bad in ["db1", "@a", "db1@", ""] {
-            assert!(existing(bad).is_err(), "{bad}");
-        }
-        assert!(new_snapshot("db1@No").is_err());
-    }
 }

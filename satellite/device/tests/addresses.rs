@@ -4,7 +4,7 @@
 
 use std::process::Command;
 use std::sync::mpsc::sync_channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use stor_device::interface::{self, Address};

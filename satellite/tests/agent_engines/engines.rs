@@ -24,7 +24,7 @@ async fn engine_starts_with_the_epoch_from_the_catalogue() {
 
 #[tokio::test]
 async fn crashed_engine_is_restarted_with_a_new_epoch() {
-    let mut world = World::serving(TransportKind::Socket).await;
+    let world = World::serving(TransportKind::Socket).await;
     world.kill();
     world.wait_for_state(EngineState::Serving, 2).await;
     assert_eq!(world.catalogue.requests(), [World::restart(1)]);

@@ -15,7 +15,7 @@ async fn connected(world: &World, times: usize) {
 
 #[tokio::test]
 async fn lost_connection_is_restored_only_for_the_affected_device() {
-    let mut world = World::serving(TransportKind::Nbd).await;
+    let world = World::serving(TransportKind::Nbd).await;
     let process = world.process();
     world.devices.links.0.send(INDEX + 1).unwrap();
     world.devices.links.0.send(INDEX).unwrap();

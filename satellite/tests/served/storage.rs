@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use stor_attach_token::{Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
 use stor_pki::{CertificateAuthority, Credentials, DataStream, Identity, Trust};

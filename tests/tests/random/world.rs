@@ -64,7 +64,7 @@ fn check_spelling(step: &str) -> anyhow::Result<()> {
             ..,
         ]
         | ["fail-pool" | "fill-pool", node] => {
-            ensure!(STORAGE.contains(&node), "`{node}` is no storage node")
+            ensure!(STORAGE.contains(&node), "`{node}` is no storage node");
         }
         ["kill" | "stop" | "freeze" | "shift-clock", daemon, ..] => ensure!(
             STORAGE.contains(&daemon) || [CLIENT, "c1", "c2", "c3"].contains(&daemon),

@@ -173,7 +173,7 @@ async fn snapshot_damage_outlasts_a_restart_of_its_node() {
 #[expect(clippy::disallowed_fields, reason = "the test is about the recorded count")]
 async fn pool_errors_add_up_across_restarts_and_stay_cleared() {
     let mut c = with_volume().await;
-    let revision = load::pool(&mut c.conn, "sp01", "s1")
+    let revision = stor_catalogue::pool::pool(&mut c.conn, "sp01", "s1")
         .await
         .unwrap()
         .unwrap()
@@ -208,7 +208,7 @@ async fn pool_errors_add_up_across_restarts_and_stay_cleared() {
         )
         .await;
         assert_eq!(
-            load::pool(&mut c.conn, "sp01", "s1")
+            stor_catalogue::pool::pool(&mut c.conn, "sp01", "s1")
                 .await
                 .unwrap()
                 .unwrap()

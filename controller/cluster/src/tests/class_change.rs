@@ -67,7 +67,10 @@ async fn class_change_updates_the_row_and_plans_replica_changes() {
     assert_eq!(c.run(change()).await, Ok(Outcome::Unchanged));
     let volume = c.volume("v1").await;
     assert_eq!(volume.spec, volume.spec.with_class("gold"));
-    let found = load::class(&mut c.conn, "gold").await.unwrap().unwrap();
+    let found = stor_catalogue::class::class(&mut c.conn, "gold")
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(found.volumes, 1);
 
     // The volume's replicas are in pool sp01 on s1 and s2.

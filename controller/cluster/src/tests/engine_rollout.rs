@@ -28,7 +28,7 @@ impl World {
     async fn new() -> Self {
         let mut c = cluster().await;
         insert_volumes(&mut c.conn, 4).await;
-        let ids = Vec::from_iter(load::volume_ids(&mut c.conn).await.unwrap());
+        let ids = Vec::from_iter(stor_catalogue::volume::volume_ids(&mut c.conn).await.unwrap());
         let engine = |id: &VolumeId| EngineStatus {
             volume_id: id.to_string(),
             epoch: 1,

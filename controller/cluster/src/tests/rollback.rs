@@ -25,7 +25,7 @@ async fn rollback_keeps_old_replicas_until_new_ones_are_ready() {
     let both = [(0, false), (1, false), (2, false), (3, false)];
     assert_eq!(desired_replicas(&mut c).await, both);
     assert!(
-        load::pending_replicas(&mut c.conn)
+        stor_catalogue::replica::pending_replicas(&mut c.conn)
             .await
             .unwrap()
             .iter()
@@ -61,7 +61,12 @@ async fn rollback_keeps_old_replicas_until_new_ones_are_ready() {
             Ok(Outcome::Changed)
         );
     }
-    assert!(load::tombstones(&mut c.conn, None).await.unwrap().is_empty());
+    assert!(
+        stor_catalogue::replica::tombstones(&mut c.conn, None)
+            .await
+            .unwrap()
+            .is_empty()
+    );
     let late = Action::UndoRollBack(UndoRollBack {
         volume: id(1),
         expect: c.volume("v1").await.row.view.epoch,

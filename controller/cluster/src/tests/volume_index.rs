@@ -176,7 +176,9 @@ async fn status_of_the_notable_volumes_equals_that_of_all() {
         conn.execute(*change).await.unwrap();
         index.update(conn).await.unwrap();
         assert_eq!(index, VolumeIndex::load(conn).await.unwrap(), "{change}");
-        let rows = load::volumes_matching(conn, VolumeFilter::All).await.unwrap();
+        let rows = stor_catalogue::volume::volumes_matching(conn, VolumeFilter::All)
+            .await
+            .unwrap();
         let snapshots = snapshot::snapshots(conn, SnapshotFilter::All).await.unwrap();
         let misplaced = snapshot::snapshots(conn, SnapshotFilter::Misplaced(&[VOLUME.into()]))
             .await
@@ -231,7 +233,9 @@ async fn scrubs_start_as_if_all_volumes_were_loaded() {
         ),
     ] {
         conn.execute(change).await.unwrap();
-        let all = load::volumes_matching(conn, VolumeFilter::All).await.unwrap();
+        let all = stor_catalogue::volume::volumes_matching(conn, VolumeFilter::All)
+            .await
+            .unwrap();
         let expected = scrubs::decide(&all, &classes, &observed, Policy::default(), now);
         assert_eq!(expected.len(), starts, "{change}");
         assert_eq!(

@@ -13,7 +13,7 @@ use stor_catalogue::attachment::{Attachment, Purpose};
 use stor_catalogue::node::{Node, NodeKind};
 use stor_catalogue::pool::{Pool, PoolKind, StoredPoolSpec};
 use stor_catalogue::replica::{ReplicaLocation, ReplicaPhase};
-use stor_catalogue::volume::Volume;
+use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_proto::satellite::{
     EngineState, EngineStatus, PoolStatus, ReplicaState as Reported, ReplicaStatus, Status as Report,
     SyncProgress,

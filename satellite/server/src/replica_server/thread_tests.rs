@@ -4,7 +4,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Instant;
 
 use stor_attach_token::{Claims, Scope, Seconds, Signer, TrustedKey};
 use stor_device::{BackendChoice, Reactor};

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn codes(row: &row::Volume, observed: &Observations) -> Vec<String> {
+fn codes(row: &Volume, observed: &Observations) -> Vec<String> {
     let nodes = ["s1", "s2", "k1"].map(|name| node_row(name, Some("0.1.0")));
     let found = status::consistency_findings(&nodes, std::slice::from_ref(row), &[], observed);
     assert!(

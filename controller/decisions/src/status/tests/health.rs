@@ -80,7 +80,7 @@ fn health_checks_are_listed_by_descending_severity() {
 /// The remedy depends on the fault of each replica, not on the state of the volume.
 #[test]
 fn remedy_matches_the_replica_fault() {
-    let remedy = |row: &row::Volume, observed: &Observations| {
+    let remedy = |row: &Volume, observed: &Observations| {
         let status = status(row, observed, Vec::new());
         let found = status
             .checks
@@ -206,7 +206,7 @@ fn pending_attach_or_detach_is_listed_with_its_reason() {
         reason: "device is in use".into(),
         ..engine(EngineState::Starting)
     };
-    let work = |row: &row::Volume, observed: &Observations| status(row, observed, Vec::new()).work;
+    let work = |row: &Volume, observed: &Observations| status(row, observed, Vec::new()).work;
     assert_eq!(
         work(&volume(), &cluster.observations()),
         ["volume db1: being attached on k1: device is in use"]
@@ -266,7 +266,7 @@ fn many_similar_checks_are_merged_into_one() {
 
 #[test]
 fn tombstones_are_reported_until_removed() {
-    let tombstone_on = |node: &str, replica| row::Tombstone {
+    let tombstone_on = |node: &str, replica| stor_catalogue::replica::Tombstone {
         volume: volume().row.volume,
         replica: ReplicaId(replica),
         name: "old".into(),

@@ -37,7 +37,7 @@ fn node_and_pool_status_reflect_the_reports() {
 
 #[test]
 fn recreated_pool_ignores_reports_of_its_predecessor() {
-    let new = row::Pool {
+    let new = Pool {
         ready: false,
         revision: 5,
         ..pool_row("s1")

@@ -73,8 +73,8 @@ fn volume_state_follows_replica_and_engine_state() {
     );
 
     let mut new = volume();
-    new.phase = row::VolumePhase::Creating;
-    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Creating;
+    new.phase = VolumePhase::Creating;
+    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = ReplicaPhase::Creating;
     let (state, reason, replicas) = states(&new, &cluster.observations());
     assert_eq!(
         (state, reason.as_str(), replicas[0]),
@@ -82,8 +82,8 @@ fn volume_state_follows_replica_and_engine_state() {
     );
     let (_, reason, _) = states(&new, &cluster.without("s1"));
     assert_eq!(reason, "waiting: node s1 is not connected");
-    new.phase = row::VolumePhase::Deleting;
-    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Deleting;
+    new.phase = VolumePhase::Deleting;
+    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = ReplicaPhase::Deleting;
     let (state, reason, replicas) = states(&new, &cluster.without("s1"));
     assert_eq!((state, replicas[0]), (VolumeState::Deleting, Deleting));
     assert_eq!(reason, "waiting: node s1 is not connected");
@@ -109,7 +109,7 @@ fn report_from_before_a_withdrawn_detach_does_not_count_as_attached() {
 
 #[test]
 fn attachment_state_follows_engine_state() {
-    let state = |row: &row::Volume, observed: &Observations| status::user_attachments(row, observed)[0].state;
+    let state = |row: &Volume, observed: &Observations| status::user_attachments(row, observed)[0].state;
     for (engine_state, expected) in [
         (EngineState::Starting, AttachmentState::Attaching),
         (EngineState::Serving, AttachmentState::Attached),
@@ -188,9 +188,9 @@ fn new_leader_waits_for_reports_before_failing_volumes() {
 #[test]
 fn pending_deletion_names_the_blocking_nodes() {
     let mut deleting = volume();
-    deleting.phase = row::VolumePhase::Deleting;
+    deleting.phase = VolumePhase::Deleting;
     for location in deleting.locations.values_mut() {
-        location.phase = row::ReplicaPhase::Deleting;
+        location.phase = ReplicaPhase::Deleting;
     }
     let mut cluster = Cluster::new();
     assert_eq!(
@@ -237,7 +237,7 @@ fn unverified_volume_reason_omits_the_pending_attach() {
 #[test]
 fn device_use_is_listed_for_current_attachments_on_online_nodes() {
     use stor_proto::satellite::DeviceUse;
-    let uses = |volume: &row::Volume, observed: Observations| {
+    let uses = |volume: &Volume, observed: Observations| {
         let details = status::volume_details(volume, &observed);
         format!("{}/{}", details.open_on.join(","), details.idle_on.join(","))
     };
@@ -257,7 +257,7 @@ fn device_use_is_listed_for_current_attachments_on_online_nodes() {
         ..engine(EngineState::Serving)
     }];
     assert_eq!(uses(&volume, cluster.observations()), "/k1", "s1 is not attached");
-    let secondary = |number| row::Attachment {
+    let secondary = |number| Attachment {
         number,
         ..self::volume().attachment.unwrap()
     };

@@ -6,14 +6,14 @@ use super::*;
 use crate::wait_clock::{OVERDUE_AFTER, WaitClock};
 
 /// Returns the observations after `waited` has passed without progress.
-fn after(row: &row::Volume, mut observed: Observations, waited: Duration) -> Observations {
+fn after(row: &Volume, mut observed: Observations, waited: Duration) -> Observations {
     let (mut clock, start, rows) = (WaitClock::default(), Instant::now(), std::slice::from_ref(row));
     status::scan_waits(&mut clock, rows, &observed, start);
     observed.overdue = Arc::new(status::scan_waits(&mut clock, rows, &observed, start + waited));
     observed
 }
 
-fn overdue_status(row: &row::Volume, cluster: &Cluster) -> Status {
+fn overdue_status(row: &Volume, cluster: &Cluster) -> Status {
     status(
         row,
         &after(row, cluster.observations(), OVERDUE_AFTER),
@@ -31,7 +31,7 @@ fn fault(replica: u32, kind: FaultKind) -> ReplicaFault {
     }
 }
 
-fn detached() -> row::Volume {
+fn detached() -> Volume {
     let mut row = volume();
     (row.attachment, row.row.owner, row.row.clean) = (None, None, true);
     row
@@ -66,7 +66,7 @@ fn overdue_attach_names_the_unreachable_replica_address() {
 #[test]
 fn overdue_rollback_keeps_its_way_out() {
     let mut row = detached();
-    (row.phase, row.rolling_back) = (row::VolumePhase::Creating, true);
+    (row.phase, row.rolling_back) = (VolumePhase::Creating, true);
     let checks = overdue_status(&row, &Cluster::new()).checks;
     let creating = checks.iter().find(|check| check.code == "VOLUME_CREATING");
     assert!(
@@ -77,7 +77,7 @@ fn overdue_rollback_keeps_its_way_out() {
 
 #[test]
 fn every_overdue_operation_raises_a_health_check() {
-    type Change = fn(&mut row::Volume, &mut Cluster);
+    type Change = fn(&mut Volume, &mut Cluster);
     let cases: [(&str, Change, &str, VolumeState); 9] = [
         (
             "I/O on k1",
@@ -114,7 +114,7 @@ fn every_overdue_operation_raises_a_health_check() {
         ),
         (
             "the creation",
-            |row, _| row.phase = row::VolumePhase::Creating,
+            |row, _| row.phase = VolumePhase::Creating,
             "VOLUME_WAITING",
             VolumeState::Creating,
         ),
