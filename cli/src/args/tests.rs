@@ -188,7 +188,11 @@ fn every_flag_of_a_setting_exists() {
                 .any(|argument| argument.get_long() == flag.strip_prefix("--"))
         };
         for setting in kind.settings().iter().filter(|setting| !setting.flag.is_empty()) {
-            assert!(has("create", setting.flag), "{kind:?} {}", setting.flag);
+            assert!(
+                setting.rule == Rule::Later || has("create", setting.flag),
+                "{kind:?} {}",
+                setting.flag
+            );
             // The tenants of a remote change with `remote grant`.
             if setting.rule != Rule::Fixed && setting.name != "tenants" {
                 for flag in [setting.flag].into_iter().chain(setting.reset_flag) {

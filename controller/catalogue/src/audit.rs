@@ -1,12 +1,11 @@
 //! The audit log: who changed what, and the outcome.
 
 use sqlx::SqliteConnection;
-use stor_input::text::printable;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
 use crate::command::{Action, By, Note};
 use crate::context::Apply;
-use crate::db::{Loading, from_columns, query, statements};
+use crate::db::{Loading, from_columns, query, statements, stored_text};
 use crate::feature_version::DENIAL_RETENTION;
 use crate::log_filter::LogFilter;
 use crate::objects::annotation::DeleteAnnotation;
@@ -27,8 +26,6 @@ pub(crate) const MAX_AUDIT_ENTRIES: u64 = 20_000;
 pub(crate) const MAX_DENIAL_ENTRIES: u64 = 1_000;
 /// The name of the [`crate::Action::Note`] that records a denied request. It is stored and must not change.
 pub const DENIED_REQUEST: &str = "denied-request";
-/// Maximum stored length of each text of an entry, in characters.
-const MAX_TEXT_CHARS: usize = 300;
 /// Maximum number of logins and logouts in the log. A viewer could otherwise displace all changes.
 const MAX_LOGIN_ENTRIES: u32 = 2000;
 
@@ -261,11 +258,6 @@ impl Subject {
             _ => None,
         }
     }
-}
-
-/// Returns a text as it is stored: safe to print on a terminal, and limited in length.
-pub(crate) fn stored_text(text: &str) -> String {
-    printable(text).chars().take(MAX_TEXT_CHARS).collect()
 }
 
 /// Loads the entries that match `filter`. The list continues after the sequence number `after`, or starts from its

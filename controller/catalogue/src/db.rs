@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use sqlx::error::BoxDynError;
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{Arguments as _, Error, FromRow, Row, SqliteConnection};
+use stor_input::text::printable;
 use stor_replication::ids::{ConfigSeq, Lineage, ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -260,3 +261,9 @@ macro_rules! words {
     };
 }
 pub(crate) use words;
+
+/// Returns a text as it is stored: safe to print on a terminal, and limited in length.
+pub(crate) fn stored_text(text: &str) -> String {
+    const MAX_TEXT_CHARS: usize = 300;
+    printable(text).chars().take(MAX_TEXT_CHARS).collect()
+}

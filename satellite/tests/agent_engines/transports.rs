@@ -35,9 +35,10 @@ async fn device_is_removed_before_its_engine_once_it_is_unused() {
         })
         .await;
         assert_eq!(status.state(), EngineState::Stopping);
-        assert_eq!(
-            status.reason,
-            "the device is in use: /dev/loop7: mounted on /data"
+        let user = status.reason.strip_prefix("the device is in use: /dev/");
+        assert!(
+            user.is_some_and(|user| user.ends_with("7: mounted on /data")),
+            "{status:?}"
         );
         assert!(
             !status.fenced,

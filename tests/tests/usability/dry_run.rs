@@ -76,7 +76,6 @@ schedule pause n
 schedule resume n
 schedule run n
 schedule delete n
-mirror create m --remote r --source a
 controller add c4
 controller rotate-authority
 controller backup {dir}/catalogue.backup
@@ -100,6 +99,7 @@ volume adopt a
 replica move b --from s1 --to s9
 engine rollback b
 backup cancel 0191d5b4-0000-7000-8000-000000000001
+mirror create m --remote r --source a
 mirror demote a
 mirror promote a
 mirror rejoin a
@@ -175,7 +175,7 @@ fn dry_runs_leave_the_log_index_unchanged() -> anyhow::Result<()> {
             // What a node reports meanwhile is logged too, but is not audited.
             if log_index()? != before.0 && audit()? != before.1 {
                 problems.push(format!("{line}: changed the cluster"));
-            } else if status != 0 && (status == 2 || !OTHERS.contains(line)) {
+            } else if status != 0 && (error.contains("Usage:") || !OTHERS.contains(line)) {
                 problems.push(format!("{line}: {error}"));
             }
         }

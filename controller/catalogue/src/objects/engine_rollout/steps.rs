@@ -4,9 +4,8 @@
 use stor_api::objects::Severity;
 
 use super::{ChangeEnd, ChangeState, NewRollout, Rollout, RolloutPhase, RolloutStep};
-use crate::audit::stored_text;
 use crate::context::{Apply, ApplyResult, expect_revision};
-use crate::db::{Json, statements};
+use crate::db::{Json, statements, stored_text};
 use crate::feature_version::ENGINE_ROLLOUTS;
 use crate::objects::{cluster, engine_rollout};
 use crate::outcome::{Kind, Object, Outcome};
