@@ -153,6 +153,8 @@ impl Site {
             Some(1) if stderr.contains("\"status\": 4") => Outcome::Refused,
             Some(1) => Outcome::Failed,
             Some(2..=4) if !stderr.contains("problem:usage") => Outcome::Refused,
+            // While a pool is replaced, its node has the old and the new replica.
+            Some(2) if stderr.contains("more than one replica on that node") => Outcome::Refused,
             Some(6 | 7) => Outcome::Unknown,
             None if start.elapsed() >= limit => Outcome::Unknown,
             _ => bail!("`{line}` ended with {status:?}: {stderr}"),
