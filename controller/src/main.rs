@@ -311,6 +311,9 @@ fn scrub_rate(text: &str) -> Result<u64, String> {
 }
 
 fn main() -> ExitCode {
+    if let Err(error) = stor_host::allocator::return_large_buffers("stor-controller") {
+        return report_fatal(&format!("cannot configure the allocator: {error}"));
+    }
     let arguments = match Arguments::load(&Cli::command(), std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => {

@@ -4,7 +4,6 @@
 mod node_commands;
 
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use stor_config::Arguments;
-use stor_host::logging;
+use stor_host::{allocator, logging, process};
 use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
 use stor_replication::resync_queue::DEFAULT_SLOTS;
@@ -273,6 +272,10 @@ fn main() -> ExitCode {
     let is_child = arguments.get(1).is_some_and(|word| {
         word == "engine" || word == "freeze" || word == "keep-fuse" || word == job::COMMAND
     });
+    if !is_child && let Err(error) = allocator::return_large_buffers("stor-satellite") {
+        eprintln!("stor-satellite: cannot configure the allocator: {error}");
+        return ExitCode::FAILURE;
+    }
     let arguments = if is_child {
         Ok(Arguments::without_file(arguments))
     } else {
@@ -364,18 +367,13 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         tracing::warn!("{warning}");
     }
     let data_address = run.data_address();
-    let discard_state = std::env::var_os(DISCARD_STATE_VAR).is_some();
-    if discard_state {
-        // The process was restarted as /proc/self/exe.
-        rustix::thread::set_name(c"stor-satellite").context("cannot set the process name")?;
-    }
     let options = Options {
         node: run.node,
         state_dir: run.state_dir,
         controllers: run.controllers,
         join_token_file: run.join_token_file,
         rejoin: run.rejoin,
-        discard_state,
+        discard_state: std::env::var_os(DISCARD_STATE_VAR).is_some(),
         data_listen: run.data_listen,
         data_address,
         data_threads: run.data_threads,
@@ -390,8 +388,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         scan_options: ScanOptions {
             loops: run.loop_disks,
         },
-        // Always refers to the running binary, even after an upgrade has replaced the file.
-        engine_program: PathBuf::from("/proc/self/exe"),
+        engine_program: process::OWN_PROGRAM.into(),
         control_group: run.control_group,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -415,20 +412,11 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
     match done {
         Err(error) if matches!(error.downcast_ref(), Some(AgentError::Obsolete(_))) => {
             tracing::warn!("{error}; restarting to discard the state and join again");
-            Err(restart_and_discard_state()).context("cannot restart the satellite")
+            // No thread or connection of the old identity may remain.
+            Err(process::restart_with(DISCARD_STATE_VAR, "1")).context("cannot restart the satellite")
         }
         done => done,
     }
-}
-
-/// Replaces this process, so that no thread or connection of the old identity remains. Returns only an error.
-fn restart_and_discard_state() -> std::io::Error {
-    let mut arguments = std::env::args_os();
-    std::process::Command::new("/proc/self/exe")
-        .arg0(arguments.next().unwrap_or_default())
-        .args(arguments)
-        .env(DISCARD_STATE_VAR, "1")
-        .exec()
 }
 
 /// Raises the open file limit. Each replica uses two files and each engine a few connections, so the usual

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub mod allocator;
 pub mod atomic_file;
 pub mod disk;
 pub mod fs_tools;

@@ -1,12 +1,27 @@
-//! Process lookup in `/proc`.
+//! Process lookup in `/proc`, and the restart of this process.
 //!
 //! A process can exit at any time, and another user's process may be unreadable. Both give `None` or an empty
 //! result. The kernel reuses pids: check the command line or the start time before acting on one.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::process::Command;
+use std::{env, fs, io};
+
+/// Always refers to the running binary, even after an upgrade has replaced the file.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// Replaces this process with the same program and arguments, and one more variable. Returns only an error.
+pub fn restart_with(variable: &str, value: &str) -> io::Error {
+    let mut arguments = env::args_os();
+    Command::new(OWN_PROGRAM)
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .env(variable, value)
+        .exec()
+}
 
 /// The pids of all visible processes, for callers that must not overlook one because of a read error.
 pub fn try_pids() -> io::Result<impl Iterator<Item = io::Result<i32>>> {

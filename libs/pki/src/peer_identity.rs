@@ -64,11 +64,6 @@ impl Caller {
     pub fn key(&self) -> Option<&KeyId> {
         self.authenticated.as_ref().map(|(_, key)| key)
     }
-
-    /// Whether the client is authenticated with this role.
-    pub fn has_role(&self, role: Role) -> bool {
-        self.identity().is_some_and(|identity| identity.role == role)
-    }
 }
 
 impl Caller {
