@@ -35,6 +35,8 @@ pub enum Reply {
 pub enum CatalogueRequest {
     /// Changes the volume's row.
     Change(Change),
+    /// Ends an epoch, after recording the offsets of the sectors that its engine has found lost.
+    EndWithLosses(Change, Vec<u64>),
     /// Queries whether the volume is unformatted. With `used`, also marks it as initialized.
     Contents {
         /// The epoch of this node's engine.
@@ -63,6 +65,10 @@ impl PendingRequest {
             CatalogueRequest::Change(change) => {
                 Kind::Change(volume_row::change_message(self.volume, change)?)
             }
+            CatalogueRequest::EndWithLosses(change, offsets) => Kind::Change(proto::ChangeView {
+                lost_offsets: offsets.clone(),
+                ..volume_row::change_message(self.volume, change)?
+            }),
             CatalogueRequest::Contents { epoch, used } => Kind::Contents(proto::Contents {
                 volume_id: self.volume.to_string(),
                 expect_epoch: epoch.0,

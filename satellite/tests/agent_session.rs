@@ -367,6 +367,7 @@ async fn request_is_resent_on_every_session_until_answered() {
             change: Some(proto::change_view::Change::Restart(proto::Restart {
                 expect_epoch: 4,
             })),
+            lost_offsets: Vec::new(),
         };
         assert_eq!(request.kind, Some(proto::request::Kind::Change(change)));
         ids.push(request.id);

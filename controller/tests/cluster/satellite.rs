@@ -152,6 +152,7 @@ impl Satellite {
         let change = ChangeView {
             volume_id: volume_id.into(),
             change: Some(change),
+            lost_offsets: Vec::new(),
         };
         self.request(request::Kind::Change(change)).await
     }
@@ -439,6 +440,7 @@ fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
             let change = ChangeView {
                 volume_id: volume.volume_id,
                 change: Some(change_view::Change::Detach(detach)),
+                lost_offsets: Vec::new(),
             };
             stops.push(Request {
                 id: 0,

@@ -36,6 +36,7 @@ fn detach(volume_id: &str) -> request::Kind {
     request::Kind::Change(ChangeView {
         volume_id: volume_id.into(),
         change: Some(change_view::Change::Detach(Detach::default())),
+        lost_offsets: Vec::new(),
     })
 }
 

@@ -228,6 +228,8 @@ pub(super) struct VolumeTask {
     clean: Option<Epoch>,
     /// The milestone that the engine of this epoch reported when it stopped.
     final_milestone: (Epoch, Milestone),
+    /// The lost sectors in the last report of the engine of this epoch.
+    final_losses: (Epoch, Vec<u64>),
     released: Option<Epoch>,
     links: u64,
     dial_at: Option<Instant>,
@@ -299,6 +301,7 @@ impl VolumeTask {
             rejection: String::new(),
             clean: None,
             final_milestone: Default::default(),
+            final_losses: Default::default(),
             released: None,
             links: 0,
             dial_at: None,

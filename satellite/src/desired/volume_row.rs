@@ -259,6 +259,7 @@ pub fn change_message(volume: VolumeId, change: &Change) -> Result<proto::Change
     Ok(proto::ChangeView {
         volume_id: volume.to_string(),
         change: Some(change),
+        lost_offsets: Vec::new(),
     })
 }
 

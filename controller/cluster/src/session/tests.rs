@@ -140,6 +140,7 @@ fn request(change: change_view::Change) -> proto::ChangeView {
     proto::ChangeView {
         volume_id: Uuid::from_u128(1).to_string(),
         change: Some(change),
+        lost_offsets: Vec::new(),
     }
 }
 
@@ -193,6 +194,7 @@ fn eject_reasons_round_trip_and_unknown_ones_are_rejected() {
     let nothing = proto::ChangeView {
         volume_id: Uuid::from_u128(1).to_string(),
         change: None,
+        lost_offsets: Vec::new(),
     };
     assert_eq!(wire::change(&nothing, "k1"), Err(Malformed::Empty));
     let elsewhere = proto::ChangeView {

@@ -1,5 +1,6 @@
 //! Handling of satellite requests, mainly view changes of volumes.
 
+use stor_catalogue::checksums::{LostSectorsObserved, MAX_LOST_SECTORS};
 use stor_catalogue::recovery::is_newer_view;
 use stor_catalogue::replica::ChangeView;
 use stor_catalogue::volume::{self, MarkInitialized};
@@ -85,6 +86,9 @@ async fn change_view(
     {
         return Ok(rejected(STALE_CATALOGUE_CODE, message, None));
     }
+    if let Change::Restart { expect, .. } | Change::Detach { expect, .. } = change {
+        record_losses(cluster, node, (volume, expect), &request.lost_offsets).await?;
+    }
     let action = Action::ChangeView(ChangeView {
         volume,
         change,
@@ -113,6 +117,29 @@ async fn change_view(
         }
         Err(other) => Ok(rejected("refused", other.to_string(), None)),
     }
+}
+
+/// Records the sectors that an engine has found lost, while its epoch is still the volume's.
+async fn record_losses(
+    cluster: &Cluster,
+    node: &str,
+    (id, epoch): (VolumeId, Epoch),
+    offsets: &[u64],
+) -> Result<(), RequestError> {
+    if offsets.is_empty() {
+        return Ok(());
+    }
+    let found = volume::volume(cluster.session_read_view().await?.rows(), id).await?;
+    if found.is_some_and(|volume| volume.row.owner.as_deref() == Some(node)) {
+        let losses = LostSectorsObserved {
+            volume: id,
+            epoch: epoch.0,
+            offsets: offsets.iter().take(MAX_LOST_SECTORS).copied().collect(),
+        };
+        // What rejects this rejects the view change too.
+        drop(cluster.propose(Action::LostSectorsObserved(losses)).await?);
+    }
+    Ok(())
 }
 
 /// Returns the volume's current row, which shows whether it is unformatted. If requested, first marks the

@@ -158,6 +158,7 @@ impl EventLoop {
                         Handover::Stopping(connections) => self.agent.pass_on(connections),
                         _ => inherited_client::forget(&self.control),
                     }
+                    self.agent.report(self.report(now()));
                     self.agent.stopped(clean, self.engine.min_milestone());
                     tracing::info!(clean, "engine stopped");
                     return Ok(());

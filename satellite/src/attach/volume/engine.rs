@@ -230,6 +230,7 @@ impl VolumeTask {
             }
             FromEngine::Report(report) => {
                 running.served |= report.state == State::Serving;
+                self.final_losses = (running.epoch, report.lost_offsets.clone());
                 running.report = Some(report);
                 running.reported_at = Instant::now();
             }

@@ -69,13 +69,19 @@ impl VolumeTask {
 
     pub(super) fn request_change(&mut self, origin: Origin, change: Change) -> AbortHandle {
         let (client, volume) = (self.context.asker.clone(), self.volume);
+        let (epoch, losses) = &self.final_losses;
+        let request = match change {
+            Change::Restart { expect, .. } | Change::Detach { expect, .. }
+                if expect == *epoch && !losses.is_empty() =>
+            {
+                CatalogueRequest::EndWithLosses(change, losses.clone())
+            }
+            _ => CatalogueRequest::Change(change),
+        };
         self.requests.spawn(async move {
             loop {
                 // An error means that the agent is shutting down.
-                let reply = client
-                    .request(volume, CatalogueRequest::Change(change.clone()))
-                    .await
-                    .ok()?;
+                let reply = client.request(volume, request.clone()).await.ok()?;
                 match (&origin, &reply) {
                     // A rejection without a row is not an outcome, and outcomes are never invented. Retry
                     // while the engine waits.
