@@ -2,10 +2,7 @@
 
 use clap::Args;
 use stor_api::objects::Limits;
-use stor_api::size;
-
-/// A bandwidth limit below this many bytes per second is probably missing its unit.
-pub(crate) const MIN_PLAUSIBLE_BANDWIDTH: u64 = 64 << 10;
+use stor_api::size::{self, MIN_PLAUSIBLE_BANDWIDTH};
 
 /// The options belong to the command's argument group `change`.
 #[derive(Clone, Copy, Debug, Args)]

@@ -113,7 +113,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Wait(args) => Box::pin(commands::wait::run(context, args)).await,
         ClusterNoun::Dump => Box::pin(commands::declarative::dump(context)).await,
         ClusterNoun::Diff(files) => Box::pin(commands::declarative::diff(context, &files)).await,
-        ClusterNoun::Apply(files) => Box::pin(commands::declarative::apply(context, &files)).await,
+        ClusterNoun::Apply(args) => Box::pin(commands::declarative::apply(context, &args)).await,
         ClusterNoun::Webhook { verb } => Box::pin(commands::webhook::run(context, verb)).await,
         ClusterNoun::Top(args) => Box::pin(commands::top::run(context, &args)).await,
         ClusterNoun::Node { verb } => Box::pin(commands::node::run(context, verb)).await,

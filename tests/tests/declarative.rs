@@ -51,7 +51,11 @@ fn dump(cluster: &Cluster) -> anyhow::Result<String> {
 fn converge(cluster: &Cluster, text: &str) -> anyhow::Result<()> {
     run(cluster, "diff", text, 1)?;
     run(cluster, "apply", text, 0)?;
-    ensure!(run(cluster, "diff", text, 0)?.is_empty());
+    let output = run(cluster, "diff", text, 0)?;
+    ensure!(
+        output.lines().all(|line| line.ends_with("are not compared")),
+        "{output}"
+    );
     ensure!(run(cluster, "apply", text, 0)?.starts_with("0 created, 0 updated"));
     Ok(())
 }

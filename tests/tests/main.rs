@@ -24,6 +24,7 @@ mod power;
 mod programs;
 mod random;
 mod refusals;
+mod safeguards;
 mod setup;
 mod snapshots;
 mod transfers;

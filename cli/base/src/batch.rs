@@ -50,17 +50,19 @@ impl Context {
         }
         let titles: Vec<String> = failures.iter().map(|failure| failure.title.clone()).collect();
         // The caller prints the failure that is returned. In JSON and YAML it must be the only document.
+        if is_document {
+            failures.truncate(1);
+        }
         let Some(mut last) = failures.pop() else {
             return Ok(());
         };
-        let exit = failures.first().unwrap_or(&last).exit;
+        for failure in &failures {
+            note(failure.render().trim_end());
+        }
         if is_document {
             last.title = titles.join("; ");
-        } else {
-            for failure in &failures {
-                note(failure.render().trim_end());
-            }
         }
+        let exit = failures.first().unwrap_or(&last).exit;
         Err(Failure { exit, ..last })
     }
 }

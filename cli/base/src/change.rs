@@ -2,14 +2,20 @@
 //!
 //! With `--dry-run`, a command ends at its first change: that prints the plan and returns [`Exit::Planned`] as an
 //! error. A command therefore cannot go on by mistake.
+//!
+//! Every other change is planned first, too. At a terminal, the user is asked if the controller names a consequence.
+//! A script proceeds with a warning, unless the command calls one of the `confirm` methods: those have always
+//! needed `--yes`.
+
+use std::sync::atomic::Ordering;
 
 use stor_api::calls::Call;
-use stor_api::objects::Plan;
+use stor_api::objects::{Plan, PlanDetails};
 use stor_input::text::printable;
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::confirm;
+use crate::output::{confirm, is_interactive, note};
 
 /// A change that may be sent, because the command is not a dry run.
 #[derive(Debug)]
@@ -36,10 +42,11 @@ impl Context {
     /// Sends changes in order, and returns the last response. Several are checked first, so that a refusal changes
     /// nothing.
     pub async fn send_all<R: Clone>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
-        if self.dry_run || calls.len() > 1 {
-            let dry_runs = calls.iter().map(|call| call.clone().dry_run());
-            self.end_dry_run(&self.plan_of(dry_runs.collect()).await?)?;
+        if let [call] = calls.as_slice() {
+            return self.send(call.clone()).await.map(Some);
         }
+        let dry_runs = calls.iter().map(|call| call.clone().dry_run());
+        self.accept(&self.plan_of(dry_runs.collect()).await?)?;
         let mut response = None;
         for call in calls {
             response = Some(self.client.send(call).await?);
@@ -50,67 +57,120 @@ impl Context {
     /// Ends a dry run with the plan of changes that the command sends later, one by one.
     pub async fn preview(&self, dry_runs: Vec<Call<Plan>>) -> Result<(), Failure> {
         if self.dry_run {
-            self.end_dry_run(&self.plan_of(dry_runs).await?)?;
+            self.accept(&self.plan_of(dry_runs).await?)?;
         }
         Ok(())
     }
 
     /// Ends a dry run with steps that the controller does not plan.
     pub fn preview_steps(&self, steps: Vec<String>) -> Result<(), Failure> {
-        let placement = Vec::new();
-        self.end_dry_run(&Plan { steps, placement })
+        self.accept(&PlanDetails::new(steps, Vec::new()))
+    }
+
+    /// The plan of several changes together.
+    pub async fn plan_of(&self, dry_runs: Vec<Call<Plan>>) -> Result<PlanDetails, Failure> {
+        let mut plan = PlanDetails::default();
+        for dry_run in dry_runs {
+            plan.append(self.client.send(dry_run.returning()).await?);
+        }
+        Ok(plan)
+    }
+
+    /// Ends a dry run with `plan`. Otherwise shows its consequences, unless the user has confirmed the command, and
+    /// asks at a terminal. The changes of the plan may be sent afterwards.
+    pub fn accept(&self, plan: &PlanDetails) -> Result<(), Failure> {
+        if self.dry_run {
+            self.out.plan(plan)?;
+            return Err(Failure::new(Exit::Planned, "the dry run has ended"));
+        }
+        let risks = risks(plan).filter(|_| !self.is_confirmed.load(Ordering::Relaxed));
+        match risks {
+            Some(risks) if !self.yes && is_interactive() => confirm(&risks.join("\n"), "")?,
+            Some(risks) => risks.iter().for_each(|risk| note(&format!("warning: {risk}"))),
+            None => {}
+        }
+        for text in &plan.notes {
+            self.out.remark(&printable(text));
+        }
+        Ok(())
     }
 
     /// Asks whether to go on, unless `--yes` was given. `command` is what a script must run with that flag.
     pub fn confirm(&self, question: &str, command: &str) -> Result<(), Failure> {
-        if self.yes {
-            Ok(())
-        } else {
-            confirm(question, command)
+        if !self.yes {
+            confirm(question, command)?;
         }
+        self.is_confirmed.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Like [`Self::confirm`], with the consequences of a plan as the question, or else its steps.
+    pub fn confirm_risks(&self, plan: &PlanDetails, command: &str) -> Result<(), Failure> {
+        let question = risks(plan).map_or_else(|| steps(plan), |risks| risks.join("\n"));
+        self.confirm(question.trim_end(), command)
     }
 
     /// Whether the user will be asked, so that the facts for a question are needed.
     pub fn asks(&self) -> bool {
         !self.yes && !self.dry_run
     }
+}
 
-    async fn plan_of(&self, dry_runs: Vec<Call<Plan>>) -> Result<Plan, Failure> {
-        let (mut steps, mut placement) = (Vec::new(), Vec::new());
-        for dry_run in dry_runs {
-            let plan = self.client.send(dry_run).await?;
-            steps.extend(plan.steps);
-            placement.extend(plan.placement);
-        }
-        Ok(Plan { steps, placement })
-    }
+/// The messages of the consequences that need a confirmation, if there are any.
+fn risks(plan: &PlanDetails) -> Option<Vec<String>> {
+    let messages: Vec<String> = plan
+        .risks()
+        .map(|risk| printable(&risk.message).into_owned())
+        .collect();
+    (!messages.is_empty()).then_some(messages)
+}
 
-    fn end_dry_run(&self, plan: &Plan) -> Result<(), Failure> {
-        if !self.dry_run {
-            return Ok(());
-        }
-        self.out.plan(plan)?;
-        Err(Failure::new(Exit::Planned, "the dry run has ended"))
-    }
+fn steps(plan: &Plan) -> String {
+    let lines: Vec<String> = plan
+        .steps
+        .iter()
+        .map(|step| format!("will {}\n", printable(step)))
+        .collect();
+    lines.concat()
 }
 
 impl<R: Clone> Change<'_, R> {
     /// What the change would do now.
-    pub async fn plan(&self) -> Result<Plan, Failure> {
-        Ok(self.context.client.send(self.call.clone().dry_run()).await?)
+    pub async fn plan(&self) -> Result<PlanDetails, Failure> {
+        Ok(self.context.client.send(self.call.clone().plan()).await?)
+    }
+
+    /// The plan for a question. It is empty if the user is not asked.
+    async fn plan_to_ask(&self) -> Result<PlanDetails, Failure> {
+        if self.context.asks() {
+            self.plan().await
+        } else {
+            Ok(PlanDetails::default())
+        }
+    }
+
+    /// Like [`Context::confirm_risks`], for this change.
+    pub async fn confirm(&self, command: &str) -> Result<(), Failure> {
+        self.context.confirm_risks(&self.plan_to_ask().await?, command)
     }
 
     /// Like [`Context::confirm`], with the steps of the plan and a `warning` as the question.
     pub async fn confirm_plan(&self, warning: &str, command: &str) -> Result<(), Failure> {
-        if !self.context.asks() {
-            return Ok(());
-        }
-        let steps = self.plan().await?.steps;
-        let lines = steps.iter().map(|step| format!("will {}\n", printable(step)));
-        confirm(&(lines.collect::<String>() + warning), command)
+        self.context
+            .confirm(&(steps(&self.plan_to_ask().await?.plan) + warning), command)
     }
 
     pub async fn send(self) -> Result<R, Failure> {
+        match self.plan().await {
+            Ok(plan) => self.context.accept(&plan)?,
+            // The request itself is refused in the same way, and only that reaches the audit log.
+            Err(refusal)
+                if refusal
+                    .problem
+                    .as_ref()
+                    .is_some_and(|problem| problem.status < 500) => {}
+            Err(failure) => return Err(failure),
+        }
         Ok(self.context.client.send(self.call).await?)
     }
 }

@@ -1,6 +1,8 @@
 //! Shared state of a command: the API client, the output settings and the global options.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use stor_api::client::Client;
@@ -25,6 +27,8 @@ pub struct Context {
     pub dry_run: bool,
     pub yes: bool,
     pub no_wait: bool,
+    /// The user has answered the command's own question, which covers its consequences.
+    pub is_confirmed: Arc<AtomicBool>,
 }
 
 impl Context {
@@ -43,6 +47,7 @@ impl Context {
             dry_run: global.dry_run,
             yes: global.yes,
             no_wait: global.no_wait,
+            is_confirmed: Arc::default(),
         })
     }
 }

@@ -102,7 +102,7 @@ pub(crate) enum ClusterNoun {
     /// Compare configuration files with the cluster; exit with 1 if they differ
     Diff(declarative::Files),
     /// Create and change objects to match configuration files
-    Apply(declarative::Files),
+    Apply(declarative::ApplyArgs),
     /// Show live I/O by volume and node
     Top(top::TopArgs),
     /// Print a link that logs a browser in to the web console, once, with your token

@@ -65,6 +65,9 @@ pub(crate) enum ClassVerb {
         /// [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         request_timeout: Option<u32>,
+        /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d [default: 0]
+        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::keep_deleted)]
+        keep_deleted: Option<u64>,
         #[command(flatten)]
         if_exists: IfExists,
     },
@@ -103,6 +106,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             locality,
             silence_timeout,
             request_timeout,
+            keep_deleted,
             if_exists,
         } => {
             let lookup = context.client.class(&name).await;
@@ -121,6 +125,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             spec.sector_size = sector_size;
             spec.checksums = checksums;
             spec.locality = locality;
+            spec.keep_deleted_seconds = keep_deleted;
             (spec.silence_timeout_ms, spec.request_timeout_ms) = (silence_timeout, request_timeout);
             let class = context.send(calls::create_class(&spec)).await?;
             context.out.created(existing, &class, |class| {
@@ -167,6 +172,14 @@ fn replicas(class: &Class) -> String {
     }
 }
 
+fn keep_deleted(class: &Class) -> String {
+    class
+        .spec
+        .keep_deleted_seconds
+        .map(stor_input::duration::exact)
+        .unwrap_or_default()
+}
+
 fn table(classes: &[Class]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
@@ -176,6 +189,7 @@ fn table(classes: &[Class]) -> Table {
         Column::optional("TRANSPORT"),
         Column::optional("SPREAD"),
         Column::optional("TOGETHER"),
+        Column::optional("KEEP DELETED"),
         Column::right("VOLUMES"),
     ]);
     for class in classes {
@@ -188,6 +202,7 @@ fn table(classes: &[Class]) -> Table {
             spec.transport.clone().unwrap_or_default().into(),
             spec.spread.clone().unwrap_or_default().into(),
             spec.together.clone().unwrap_or_default().into(),
+            keep_deleted(class).into(),
             class.volumes.to_string().into(),
         ]);
     }
@@ -242,6 +257,7 @@ fn describe(class: &Class) -> String {
             "Request timeout",
             seconds(spec.request_timeout_ms.unwrap_or(DEFAULT_REQUEST_TIMEOUT_MS)),
         )
+        .optional("Keep deleted", &keep_deleted(class))
         .optional("I/O ceiling", &limits(class.ceiling).unwrap_or_default())
         .field("Volumes", class.volumes.to_string());
     fields.render()

@@ -258,17 +258,10 @@ async fn remove(
     let request = context
         .prepare(calls::delete_replica(name, old.id, force))
         .await?;
-    if context.asks() {
-        let question = format!(
-            "The replica of volume {name} on {} will be removed and its data deleted.",
-            old.node
-        );
-        let force = if force { " --force" } else { "" };
-        context.confirm(
-            &question,
-            &format!("storctl replica remove {name} --id {}{force}", old.id),
-        )?;
-    }
+    let flag = if force { " --force" } else { "" };
+    request
+        .confirm(&format!("storctl replica remove {name} --id {}{flag}", old.id))
+        .await?;
     request.send().await?;
     let volume = if context.no_wait {
         context.client.volume(name).await?

@@ -178,19 +178,9 @@ fn remark_if_empty(context: &Context, schedule: &Schedule) {
 
 async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
     let request = context.prepare(calls::delete_schedule(name)).await?;
-    if context.asks() {
-        let schedule = context.client.schedule(name).await?;
-        let snapshots = schedule.snapshots;
-        let backups = if schedule.remote.is_some() {
-            " and its backups"
-        } else {
-            ""
-        };
-        let question = format!(
-            "Schedule {name} will be deleted. Its {snapshots} snapshots{backups} will be kept and no longer pruned."
-        );
-        context.confirm(&question, &format!("storctl schedule delete {name}"))?;
-    }
+    request
+        .confirm(&format!("storctl schedule delete {name}"))
+        .await?;
     request.send().await?;
     context.out.done(
         &Done::new("schedule", name, "deleted"),

@@ -191,11 +191,9 @@ async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
         .prepare(calls::delete_snapshot(&name.volume, &name.name))
         .await?;
     let title = name.to_string();
-    if context.asks() {
-        context.client.snapshot(&name.volume, &name.name).await?;
-        let question = format!("Snapshot {title} will be deleted. Volumes created from it are not affected.");
-        context.confirm(&question, &format!("storctl snapshot delete {title}"))?;
-    }
+    request
+        .confirm(&format!("storctl snapshot delete {title}"))
+        .await?;
     request.send().await?;
     let (result, text) = if context.no_wait {
         ("deleting", format!("snapshot {title} is being deleted"))
@@ -210,15 +208,9 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
     let request = context
         .prepare(calls::roll_back(&name.volume, &name.name))
         .await?;
-    if context.asks() {
-        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
-        let question = format!(
-            "Volume {} will be rolled back to its state at {}. All data written since then will be lost.",
-            name.volume,
-            short_time(&snapshot.created)
-        );
-        context.confirm(&question, &format!("storctl snapshot rollback {name}"))?;
-    }
+    request
+        .confirm(&format!("storctl snapshot rollback {name}"))
+        .await?;
     warn_of_copying(context, &[name.volume.as_str()]).await?;
     let volume = request.send().await?;
     let volume = if context.no_wait {

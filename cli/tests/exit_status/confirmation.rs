@@ -38,7 +38,10 @@ fn force_names_the_fenced_node_and_requires_confirmation() {
         "volume detach db1 --force",
         "volume detach db1 --node k1 --force",
     ] {
-        let fake = fake(vec![attached(AttachmentState::Attached)]);
+        let message = "Volume db1 is attached on node k1 as /dev/stor/db1. Unwritten data is lost.";
+        let consequences = [serde_json::json!({"kind": "interrupts-io", "message": message})];
+        let plan = serde_json::json!({"steps": [], "placement": [], "consequences": consequences});
+        let fake = fake(vec![attached(AttachmentState::Attached), (200, plan.to_string())]);
         let output = storctl(&fake.url, line);
         assert_eq!(output.status.code(), Some(2), "{line}: {}", err(&output));
         for word in ["node k1", "/dev/stor/db1", "is lost", "--force --yes"] {
@@ -49,7 +52,7 @@ fn force_names_the_fenced_node_and_requires_confirmation() {
                 .lock()
                 .unwrap()
                 .iter()
-                .all(|r| r.starts_with("GET "))
+                .all(|r| r.starts_with("GET ") || r.contains("dry_run=true"))
         );
     }
 }

@@ -25,6 +25,9 @@ use stor_api::objects::{
 use stor_api::problem::Problem;
 
 /// A fake controller that returns the given responses in order and then repeats the last one.
+///
+/// A dry run takes the next response only if that is a plan. Otherwise it is not recorded, and gets an empty plan or the
+/// refusal that the request itself will get.
 struct Fake {
     url: String,
     requests: Arc<Mutex<Vec<String>>>,
@@ -40,7 +43,8 @@ fn fake(responses: Vec<(u16, String)>) -> Fake {
     let body = Arc::new(Mutex::new(String::new()));
     let sent = Arc::clone(&body);
     std::thread::spawn(move || {
-        for index in 0_usize.. {
+        let mut index = 0;
+        loop {
             let (mut socket, _) = listener.accept().unwrap();
             let mut text = String::new();
             let mut buffer = [0_u8; 4096];
@@ -56,12 +60,22 @@ fn fake(responses: Vec<(u16, String)>) -> Fake {
                 assert!(n > 0, "the request ended early: {text}");
                 text.push_str(std::str::from_utf8(&buffer[..n]).unwrap());
             }
-            log.lock().unwrap().push(text.lines().next().unwrap().to_owned());
-            text.split_once("\r\n\r\n")
-                .unwrap()
-                .1
-                .clone_into(&mut sent.lock().unwrap());
-            let (status, body) = &responses[index.min(responses.len() - 1)];
+            let (request, empty_plan) = (
+                text.lines().next().unwrap(),
+                (200, r#"{"steps":[],"placement":[]}"#.to_owned()),
+            );
+            let mut response = &responses[index.min(responses.len() - 1)];
+            if !request.contains("dry_run=true") || response.1.contains(r#""steps""#) {
+                index += 1;
+                log.lock().unwrap().push(request.to_owned());
+                text.split_once("\r\n\r\n")
+                    .unwrap()
+                    .1
+                    .clone_into(&mut sent.lock().unwrap());
+            } else if !(400..500).contains(&response.0) {
+                response = &empty_plan;
+            }
+            let (status, body) = response;
             let header = format!(
                 "HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                 body.len()

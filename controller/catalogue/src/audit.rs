@@ -196,6 +196,9 @@ impl Subject {
             Action::SetReplicaCount(SetReplicaCount { name, count, .. }) => {
                 named(name, format!(" to {}", count.replicas))
             }
+            Action::RenameVolume(args) | Action::UndeleteVolume(args) => {
+                named(&args.from, format!(" as {}", args.to))
+            }
             Action::SetChecksums(args) => named(&args.name, format!(" enabled={}", args.enabled)),
             Action::ClearPoolErrors(args) => named(&args.name, on(&args.node)),
             Action::StartScrub(StartScrub { volume, .. })

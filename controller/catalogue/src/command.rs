@@ -23,7 +23,7 @@ use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
     LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SLOW_REPLICAS,
-    SOURCE_NETWORKS, TARGETS, TEAMS, VOLUME_FORMATS, when,
+    SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
 };
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
@@ -529,6 +529,17 @@ commands! {
     #[serde(rename = "retire-volume")]
     DeferVolumeDeletion(args: volume::DeferVolumeDeletion)
         => defer_volume_deletion(&args.name, args.expect), since 0;
+    /// Deletes a detached volume so that the deletion can be undone. Deleting it under its new name purges it.
+    TrashVolume(args: volume::TrashVolume) => trash_volume(args), since TRASH;
+    /// Takes a volume out of the trash.
+    UndeleteVolume(args: volume::NameVolume) => undelete_volume(args), since TRASH;
+    /// Advances the clock of the trash.
+    AgeTrash {
+        /// The time that the leader has counted.
+        seconds: u64,
+    } => age_trash(*seconds), since TRASH;
+    /// Renames a detached volume.
+    RenameVolume(args: volume::NameVolume) => rename_volume(args), since TRASH;
     /// Records a volume's desired number of replicas. Other commands add and remove the replicas.
     SetReplicaCount(args: volume::SetReplicaCount)
         => set_replica_count(&args.name, args.expect, args.count), since PLACEMENT_CONTROLS;

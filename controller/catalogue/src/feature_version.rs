@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = VERDICTS;
+pub const NEWEST: u32 = TRASH;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -69,6 +69,8 @@ pub const TEAMS: u32 = 17;
 /// Damage passes to snapshots, to retention and to all backups that share it. A replica is suspect until a scrub has
 /// checked it to the end, and a snapshot replica can be checked before a volume is made from it.
 pub const VERDICTS: u32 = 18;
+/// A deleted volume can stay in the trash, and a volume can be renamed.
+pub const TRASH: u32 = 19;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

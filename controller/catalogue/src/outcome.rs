@@ -81,6 +81,8 @@ pub enum Kind {
     Webhook,
     /// A mirror.
     Mirror,
+    /// A volume in the trash.
+    DeletedVolume,
 }
 
 impl Kind {
@@ -109,6 +111,7 @@ impl Kind {
             Self::Target => "target",
             Self::Webhook => "webhook",
             Self::Mirror => "mirror",
+            Self::DeletedVolume => "deleted volume",
         }
     }
 }

@@ -189,6 +189,7 @@ async function applyInput(form) {
     const result = await load(form.action, { method: "POST", body }).catch(() => undefined);
     if (result?.page.getElementById("preview")) {
       update("preview", result.page);
+      update("confirmation", result.page);
     } else if (result !== null) {
       document.getElementById("preview")?.replaceChildren("No preview: the cluster cannot be reached.");
     }

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, follow, inspect, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/snapshots", "/nodes", "/nodes/s1", "/maintenance", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/sessions", "/webhooks", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/snapshots", "/trash", "/nodes", "/nodes/s1", "/maintenance", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/sessions", "/webhooks", "/controllers", "/events", "/audit"];
 /** Valid values for the placeholders that storctl would reject. */
 const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on", PROTOCOL: "iscsi" };
 const forms = new Map();
@@ -42,9 +42,10 @@ async function backUp(page) {
 async function protect(page) {
   shell("storctl volume create shop 16Mi && storctl volume set shop --property kubernetes/claim=shop");
   await page.goto("/ui/schedules/offsite");
-  await act(page, "Change", { "Time zone": "Europe/Vienna", "Volume \\(": "shop", Capture: "yes", Verify: "2" });
+  const confirmed = { "To confirm": "offsite" };
+  await act(page, "Change", { "Time zone": "Europe/Vienna", Capture: "yes", Verify: "2", "Volume \\(": "shop", ...confirmed });
   await sees(page, "dl", /Europe\/Vienna.*shop at one instant.*last 3.*every 2 runs/s);
-  await act(page, "Pause");
+  await act(page, "Pause", confirmed);
   await sees(page, "h1", "offsite paused");
   await visit(page, "paused", ["/schedules/offsite"]);
   await act(page, "Resume");
@@ -77,6 +78,20 @@ async function mirror(page) {
   await page.goto("/ui/mirrors/shop");
   await act(page, "Force promotion", { "To confirm": "force" });
   await sees(page, "tr", /shop\s*primary/);
+}
+
+/** Renames a volume, deletes it and brings it back. Another stays in the trash. */
+async function undelete(page) {
+  shell(`storctl class create kept --keep-deleted 1d && storctl volume create draft 4Mi --class kept
+    storctl volume create waste 4Mi --class kept && storctl volume delete waste --yes`);
+  await page.goto("/ui/volumes/draft");
+  await act(page, "Rename", { "New name": "letters" });
+  await sees(page, "h1", "letters healthy");
+  await act(page, "Delete", { "To confirm": "letters" });
+  await sees(page, "h1", "Volumes");
+  await page.goto("/ui/trash");
+  await act(page, "Undelete", {}, page.locator("tr", { hasText: "letters" }));
+  await sees(page, "h1", "letters healthy");
 }
 
 /** Fills the cluster through the console, and starts I/O. Returns the process that does it. */
@@ -121,6 +136,7 @@ async function populate(page) {
   await backUp(page);
   await protect(page);
   await mirror(page);
+  await undelete(page);
   shell("storctl snapshot create orders-db@nightly");
   const { nbd_uri: uri } = JSON.parse(shell("storctl volume attach orders-db --node k1 --transport socket -o json"));
   const options = "--name=load --ioengine=nbd --rw=randrw --rwmixread=70 --bs=16k --size=32m --time_based --runtime=600";

@@ -9,10 +9,11 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 17] = [
+const NAVIGATION: [(&str, &str, &str); 18] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Snapshots", "/ui/snapshots", "snapshots_list"),
+    ("Trash", "/ui/trash", "trash_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
     ("Maintenance", "/ui/maintenance", "rebalance_get"),
     ("Targets", "/ui/targets", "targets_list"),

@@ -55,6 +55,7 @@ pub fn add_to(api: Router) -> Router {
         .route("/ui/volumes", get(pages::volumes::page))
         .route("/ui/volumes/{name}", get(pages::volume::page))
         .route("/ui/snapshots", get(pages::snapshots::page))
+        .route("/ui/trash", get(pages::trash::page))
         .route("/ui/maintenance", get(pages::maintenance::page))
         .route("/ui/webhooks", get(pages::settings::webhooks))
         .route("/ui/targets", get(pages::targets::list))

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use stor_api::kubernetes;
-use stor_api::objects::{ReplicaState, ScrubState, VolumeDetails, VolumeState};
+use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeDetails, VolumeState};
 use stor_host::lock;
 
 use crate::api::{self, Api};
@@ -44,6 +44,7 @@ pub(crate) struct Summary {
     pub(crate) last_backup: Option<jiff::Timestamp>,
     pub(crate) schedules: Vec<String>,
     pub(crate) is_standby: bool,
+    pub(crate) is_protected: bool,
     /// The nodes with a replica or an attachment.
     pub(crate) nodes: Vec<String>,
     /// The name, id and properties, in lower case.
@@ -52,14 +53,18 @@ pub(crate) struct Summary {
     pub(crate) work: Option<(&'static str, f64)>,
 }
 
+/// The Kubernetes claim of a volume as `NAMESPACE/NAME`, or empty.
+pub(crate) fn claim(volume: &Volume) -> String {
+    match [kubernetes::NAMESPACE, kubernetes::CLAIM].map(|key| volume.properties.get(key)) {
+        [Some(namespace), Some(name)] => format!("{namespace}/{name}"),
+        [_, name] => name.cloned().unwrap_or_default(),
+    }
+}
+
 impl From<VolumeDetails> for Summary {
     fn from(details: VolumeDetails) -> Self {
         let volume = details.volume;
-        let claim = [kubernetes::NAMESPACE, kubernetes::CLAIM].map(|key| volume.properties.get(key));
-        let claim = match claim {
-            [Some(namespace), Some(name)] => format!("{namespace}/{name}"),
-            [_, name] => name.cloned().unwrap_or_default(),
-        };
+        let claim = claim(&volume);
         let mut search_text = format!("{} {} {claim}", volume.name, volume.id);
         search_text.extend(
             volume
@@ -105,6 +110,7 @@ impl From<VolumeDetails> for Summary {
             last_backup: details.last_backup.and_then(|backup| backup.created.parse().ok()),
             schedules: details.schedules,
             is_standby: details.standby,
+            is_protected: details.protected,
             search_text,
             work: resync
                 .map(|percent| ("Resync", percent))

@@ -34,6 +34,8 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         scrub: None,
         unformatted: false,
         deletion_deferred: false,
+        trash: None,
+        former_names: Vec::new(),
         protected: false,
         standby: false,
         restore: None,

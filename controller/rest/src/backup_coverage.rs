@@ -7,19 +7,22 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use stor_api::objects::{LastBackup, VolumeDetails, VolumeState};
+use stor_catalogue::class::{self, Class};
 use stor_catalogue::schedule::{self, Schedule};
 use stor_catalogue::volume::Volume;
 use stor_catalogue::{last_backup, remote};
 use stor_cluster::cluster::{ClusterError, ReadView};
 use stor_decisions::observed::Observations;
 use stor_decisions::schedule::Cron;
-use stor_decisions::status;
+use stor_decisions::{placement, status};
 use stor_replication::ids::VolumeId;
 
 /// What protects some volumes, as far as the caller may see it.
 pub(crate) struct Coverage {
     schedules: Vec<Schedule>,
     backups: BTreeMap<VolumeId, last_backup::LastBackup>,
+    /// Empty unless a volume has earlier rules of its class.
+    classes: Vec<Class>,
 }
 
 impl Coverage {
@@ -42,7 +45,15 @@ impl Coverage {
             backups.retain(|_, backup| is_granted(&backup.remote));
             schedules.retain(|schedule| schedule.spec.remote.as_ref().is_none_or(is_granted));
         }
-        Ok(Self { schedules, backups })
+        let mut classes = Vec::new();
+        if volumes.iter().any(|volume| volume.pinned_class.is_some()) {
+            classes = class::classes_page(view.rows(), "", u64::MAX).await?;
+        }
+        Ok(Self {
+            schedules,
+            backups,
+            classes,
+        })
     }
 
     /// Builds the API object of a volume.
@@ -50,6 +61,13 @@ impl Coverage {
         let mut details = status::volume_details(row, observed);
         let last = self.backups.get(&row.row.volume).cloned();
         details.last_backup = last.map(|last| LastBackup::new(last.remote, last.name, last.created));
+        if let Some(Class { spec, .. }) = self
+            .classes
+            .iter()
+            .find(|one| Some(&one.spec.name) == row.spec.class.as_ref())
+        {
+            details.outdated_rules = placement::outdated_rules(row, spec, spec);
+        }
         if needs_backups(&details) {
             let covers = |one: &&Schedule| one.covers(&row.name, details.class.as_deref(), &row.properties);
             details.schedules = self

@@ -157,6 +157,7 @@ impl Failure {
                 format!("run `storctl {} list` to see what exists", kind.word())
             }
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
+            Kind::DeletedVolume => "run `storctl volume list --deleted` to see the trash".to_owned(),
             Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
             Kind::Transfer => "a transfer ends when its client is silent; start it again".to_owned(),
             Kind::Cluster | Kind::JoinToken | Kind::Tenant | Kind::Annotation | Kind::Network => {
@@ -382,6 +383,7 @@ impl From<Rejected> for Failure {
                 | Kind::Target | Kind::Mirror
                 | Kind::Class
                 | Kind::Volume
+                | Kind::DeletedVolume
                 | Kind::Snapshot
                 | Kind::Schedule | Kind::Session
                 | Kind::Cluster
@@ -402,8 +404,8 @@ impl From<Rejected> for Failure {
                          pool list`; --force deletes an offline node together with its empty pools"
                     ),
                     Kind::Pool => {
-                        "delete the volumes that have replicas in the pool; with --force, remaining data \
-                         of deleted volumes stays on the node"
+                        "delete the volumes that have replicas in the pool, and purge them from the trash; with --force, \
+                         remaining data of deleted volumes stays on the node"
                             .to_owned()
                     }
                     Kind::Volume => format!("detach it first: storctl volume detach {name}"),
@@ -417,6 +419,7 @@ impl From<Rejected> for Failure {
                         format!("an administrator can remove it: storctl class set {name} --max-iops 0 --max-bandwidth 0")
                     }
                     Kind::Webhook
+                    | Kind::DeletedVolume
                     | Kind::Backup
                     | Kind::Annotation
                     | Kind::Network

@@ -5,9 +5,10 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use stor_api::objects::{Page, PlacementVerdict, Plan};
+use stor_api::objects::{ConsequenceKind, Page, PlanDetails};
 use stor_catalogue::{Action, Outcome};
-use stor_cluster::cluster::Context;
+use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::consequences;
 use stor_raft::HttpResponse;
 
 use super::extract::{ListParams, MutationOptions};
@@ -70,8 +71,31 @@ pub(super) fn paginate<T: Serialize>(
 }
 
 /// Returns the plan of a dry run.
-pub(super) fn plan(steps: Vec<String>, placement: Vec<PlacementVerdict>) -> Response {
-    Json(Plan { steps, placement }).into_response()
+pub(super) fn dry_run(plan: &PlanDetails) -> Response {
+    Json(plan).into_response()
+}
+
+/// Returns the plan of a dry run that has no consequences.
+pub(super) fn plan(steps: Vec<String>) -> Response {
+    dry_run(&PlanDetails::new(steps, Vec::new()))
+}
+
+/// Returns the plan of a dry run in which the catalogue has accepted an action with an outcome.
+pub(super) async fn plan_of(
+    view: &mut ReadView,
+    change: (&Action, &Outcome),
+    steps: Vec<String>,
+) -> HandlerResult {
+    let plan = PlanDetails::new(steps, Vec::new());
+    Ok(dry_run(&consequences::complete(view, change, plan).await?))
+}
+
+/// Returns the plan of a dry run that gives up data in a way that only its handler can tell.
+pub(super) fn plan_with_loss(steps: Vec<String>, loss: Option<String>) -> Response {
+    let mut plan = PlanDetails::new(steps, Vec::new());
+    plan.consequences
+        .extend(loss.map(|message| ConsequenceKind::DeletesData.because(message)));
+    dry_run(&plan)
 }
 
 /// Proposes `action` and returns the response that `respond` builds. For a dry run, only checks the action
@@ -96,11 +120,8 @@ where
 /// The part of [`change`] that is compiled only once.
 async fn plan_change(ctx: &Context, action: Action, step: String) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let steps = match view.check(&action).await?? {
-        Outcome::Unchanged => Vec::new(),
-        Outcome::Created | Outcome::Changed | Outcome::Row(_) => vec![step],
-    };
-    Ok(plan(steps, Vec::new()))
+    let outcome = view.check(&action).await??;
+    plan_of(&mut view, (&action, &outcome), vec![step]).await
 }
 
 /// Converts a response from its forwarding format to an HTTP response.

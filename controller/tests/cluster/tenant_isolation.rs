@@ -118,6 +118,7 @@ impl Operation<'_> {
             "ImportSummary" => json!({ "checksum": "0".repeat(64), "image_bytes": 1 }),
             "BackupSpec" => json!({ "volume": volume, "name": "later" }),
             "Rekey" => json!({ "old_wrapped_key": "old", "new_wrapped_key": "new" }),
+            "VolumeName" => json!({ "name": "renamed-beta" }),
             "ChecksumChange" => json!({ "checksums": "off" }),
             "ScrubSpec" | "LoginRequest" => json!({}),
             "VolumeChange" => json!({ "size_bytes": 2 * GIB }),

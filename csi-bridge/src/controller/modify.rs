@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use stor_api::objects::VolumeChange;
+use stor_api::calls;
+use stor_api::objects::{PlanDetails, VolumeChange};
 use tonic::Status;
 
 use super::Controller;
@@ -23,7 +24,7 @@ impl Controller {
                 limits: Some(attributes.limits),
                 ..VolumeChange::default()
             };
-            self.change(id, &change).await?;
+            self.change_and_warn(id, &change).await?;
         }
         Ok(())
     }
@@ -35,6 +36,16 @@ impl Controller {
             class: Some(class),
             ..VolumeChange::default()
         };
-        self.change(id, &change).await.map(drop)
+        self.change_and_warn(id, &change).await
+    }
+
+    /// Kubernetes cannot ask anybody, so the consequences of a change go to the log.
+    async fn change_and_warn(&self, id: &str, change: &VolumeChange) -> Result<(), Status> {
+        let plan = self.client().send(calls::change_volume(id, change).plan()).await;
+        self.change(id, change).await?;
+        for risk in plan.iter().flat_map(PlanDetails::risks) {
+            tracing::warn!(volume = id, consequence = risk.kind.word(), "{}", risk.message);
+        }
+        Ok(())
     }
 }

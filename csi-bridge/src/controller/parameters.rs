@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
 use stor_api::objects::{
-    Checksums, ClassSpec, LOCALITY_PROPERTY, Limits, Locality, Pool, SCHEDULE_PROPERTY, Volume,
+    Checksums, ClassSpec, KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Limits, Locality, Pool,
+    SCHEDULE_PROPERTY, Volume,
 };
 use stor_api::size;
+use stor_input::duration;
 use tonic::Status;
 
 use super::names;
@@ -55,7 +57,7 @@ pub(super) struct Parameters {
     pub(super) file_system: Option<String>,
     /// The given parameters that have no effect.
     pub(super) ignored: Vec<String>,
-    /// Properties to store with the volume: its claim, schedule, locality and location.
+    /// Properties to store with the volume: its claim, schedule, locality, location and time in the trash.
     pub(super) properties: BTreeMap<String, String>,
 }
 
@@ -106,10 +108,11 @@ impl Parameters {
 
     /// Whether the last step of `CreateVolume` has set the properties of the volume, which may then be in use.
     pub(super) fn was_applied_to(&self, volume: &Volume) -> bool {
-        // A restored volume inherits the locality from its backup.
+        // A restored volume inherits these from its backup.
+        let inherited = [LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY];
         self.properties
             .keys()
-            .any(|key| key != LOCALITY_PROPERTY && volume.properties.contains_key(key))
+            .any(|key| !inherited.contains(&key.as_str()) && volume.properties.contains_key(key))
     }
 
     pub(super) fn set_locality(&mut self, locality: Locality) {
@@ -162,7 +165,15 @@ impl Parameters {
                     parsed.checksums = text().map(|text| text.parse()).transpose().map_err(invalid)?;
                 }
                 "mkfsoptions" => parsed.mkfs_options = text(),
-                "locality" | "schedule" if value.is_empty() => {}
+                "locality" | "schedule" | "keepdeleted" if value.is_empty() => {}
+                "keepdeleted" => {
+                    let time = duration::keep_deleted(value).map_err(|error| {
+                        Status::invalid_argument(format!("invalid value for {name}: {error}"))
+                    })?;
+                    parsed
+                        .properties
+                        .insert(KEEP_DELETED_PROPERTY.to_owned(), duration::exact(time));
+                }
                 "locality" => parsed.set_locality(value.parse().map_err(|expected| {
                     Status::invalid_argument(format!("invalid value for {name}: {value:?}; {expected}"))
                 })?),
@@ -175,7 +186,7 @@ impl Parameters {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
                          pool, replicas, tags, spread, together, minInSync, sectorSize, encrypted, checksums, \
-                         locality, mkfsOptions and schedule"
+                         locality, mkfsOptions, schedule and keepDeleted"
                     )));
                 }
             }
@@ -342,6 +353,14 @@ mod tests {
             Parameters::default()
         );
         Parameters::of(&map(&[("schedule", "0 2 * * *")])).unwrap_err();
+    }
+
+    #[test]
+    fn time_in_the_trash_becomes_a_property() {
+        let parsed = Parameters::of(&map(&[("keepDeleted", "1 week")])).unwrap();
+        assert_eq!(parsed.properties[KEEP_DELETED_PROPERTY], "7d");
+        let error = Parameters::of(&map(&[("keepDeleted", "7")])).unwrap_err();
+        assert!(error.message().contains("needs a unit"), "{error}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{Volume, VolumeChange, VolumeDetails, VolumeState};
 use stor_proto::csi;
@@ -125,7 +126,18 @@ impl Controller {
     /// Deletes a volume that `CreateVolume` has created but cannot return, and returns the error to report.
     /// `rejection` is final, so it is replaced while the volume exists. The caller holds the volume's lock.
     pub(super) async fn undo_creation(&self, name: &str, rejection: Status) -> Status {
-        match self.delete_locked(name).await {
+        let undone = async {
+            let volume = self.client().volume(name).await;
+            self.delete_locked(name).await?;
+            // Nobody has used it, and every retry would add another to the trash.
+            match volume {
+                Ok(volume) => {
+                    ignore_not_found(self.client().send(calls::purge_volume(&volume.id, false)).await)
+                }
+                Err(error) => ignore_not_found(Err(error)),
+            }
+        };
+        match undone.await {
             Ok(()) => rejection,
             Err(error) => Status::aborted(format!(
                 "{}; volume {name} is not deleted yet: {}",

@@ -101,8 +101,8 @@ resourceQuota: true
 livenessProbes: true
 
 # StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync,
-# sectorSize, encrypted, checksums, locality, mkfsOptions and schedule, as in `parameters: {schedule: nightly}`.
-# See docs/admin/kubernetes.md.
+# sectorSize, encrypted, checksums, locality, mkfsOptions, schedule and keepDeleted, as in
+# `parameters: {schedule: nightly}`. See docs/admin/kubernetes.md.
 storageClasses:
   - name: stor
     default: false

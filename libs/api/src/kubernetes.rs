@@ -1,9 +1,11 @@
-//! The volume properties that describe a Kubernetes claim, and the manifests that recreate it in another cluster.
+//! The volume properties that describe a Kubernetes claim, and the manifests that recreate it.
 //!
 //! The CSI driver writes the properties, and backups carry them to the standby. A tenant can set them to anything,
 //! so every value is quoted and none goes into a comment.
 
-use crate::objects::Mirror;
+use std::collections::BTreeMap;
+
+use crate::objects::{Mirror, VolumeDetails};
 
 /// Default name of the CSI driver.
 pub const DRIVER: &str = "csi.stor.dev";
@@ -26,14 +28,57 @@ pub const UNKNOWN: &str = "?";
 
 const GUESS: &str = "  # a guess";
 
+/// Whether a volume with these properties was made for a Kubernetes claim.
+pub fn has_claim(properties: &BTreeMap<String, String>) -> bool {
+    [CLAIM, VOLUME, FILE_SYSTEM]
+        .iter()
+        .any(|key| properties.contains_key(*key))
+}
+
 impl Mirror {
     /// YAML of a PersistentVolume for the mirror's volume, and of a claim that is bound to it. Deleting them keeps
     /// the volume. Each document starts with `---`, so the results for several mirrors can be concatenated.
     pub fn manifests(&self) -> String {
+        let claimed = Claimed {
+            name: &self.name,
+            properties: &self.properties,
+            size_bytes: self.size_bytes,
+            encrypted: self.encrypted,
+            has_tenant: self.tenant.is_some(),
+        };
+        claimed.manifests()
+    }
+}
+
+impl VolumeDetails {
+    /// Like [`Mirror::manifests`], if the volume was made for a claim.
+    pub fn manifests(&self) -> Option<String> {
+        let claimed = Claimed {
+            name: &self.name,
+            properties: &self.properties,
+            size_bytes: self.size_bytes,
+            encrypted: self.encrypted,
+            has_tenant: self.tenant.is_some(),
+        };
+        has_claim(&self.properties).then(|| claimed.manifests())
+    }
+}
+
+/// What the manifests need of a volume.
+struct Claimed<'a> {
+    name: &'a str,
+    properties: &'a BTreeMap<String, String>,
+    size_bytes: u64,
+    encrypted: bool,
+    has_tenant: bool,
+}
+
+impl Claimed<'_> {
+    fn manifests(&self) -> String {
         let property = |key: &str| self.properties.get(key).map(String::as_str);
         let or_guess = |key, default| property(key).map_or_else(|| quote(default) + GUESS, quote);
-        let (namespace, claim) = (or_guess(NAMESPACE, "default"), or_guess(CLAIM, &self.name));
-        let (name, handle) = (quote(property(VOLUME).unwrap_or(&self.name)), quote(&self.name));
+        let (namespace, claim) = (or_guess(NAMESPACE, "default"), or_guess(CLAIM, self.name));
+        let (name, handle) = (quote(property(VOLUME).unwrap_or(self.name)), quote(self.name));
         let access_modes = match property(ACCESS_MODES) {
             Some(modes) => format!("[{}]", modes.split(',').map(quote).collect::<Vec<_>>().join(", ")),
             None => format!("[ReadWriteOnce]{GUESS}"),
@@ -56,9 +101,10 @@ impl Mirror {
             format!("\n    nodeStageSecretRef: {{name: stor-key, namespace: {namespace}}}{GUESS}")
         });
         let (secret, size) = (secret.unwrap_or_default(), self.size_bytes);
-        let warning = match self.tenant {
-            Some(_) => "",
-            None => "\n# This volume has no tenant. The CSI driver finds only the volumes of its tenant.",
+        let warning = if self.has_tenant {
+            ""
+        } else {
+            "\n# This volume has no tenant. The CSI driver finds only the volumes of its tenant."
         };
         let common = format!(
             r#"storageClassName: ""  # to allow expansion, name a class in both objects

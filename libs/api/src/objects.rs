@@ -18,6 +18,7 @@ mod login;
 mod mirror;
 mod node;
 mod node_check;
+mod plan;
 mod pool;
 mod remote;
 mod schedule;
@@ -26,10 +27,11 @@ mod snapshot;
 mod target;
 mod tenant;
 mod token;
+mod trash;
 mod volume;
 mod webhook;
 
-pub use annotation::Annotation;
+pub use annotation::{Annotation, is_linstor_definition};
 pub use backup::{
     Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup, RestoreInto,
 };
@@ -52,6 +54,7 @@ pub use node::{
     Transport,
 };
 pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacle};
+pub use plan::{Consequence, ConsequenceKind, PlanDetails};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{
@@ -66,6 +69,7 @@ pub use snapshot::{
 pub use target::{Target, TargetChange, TargetMove, TargetProtocol, TargetSecrets, TargetSpec, TargetState};
 pub use tenant::{Tenant, TenantChange, TenantDetails, TenantSpec};
 pub use token::{Audited, Identity, NewToken, Token, TokenDetails, TokenRequest, TokenRole, TokenSpec};
+pub use trash::{DeletedVolume, KEEP_DELETED_PROPERTY, VolumeName};
 pub use volume::{
     Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, Deletion, Limits,
     PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,

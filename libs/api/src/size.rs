@@ -5,6 +5,8 @@
 
 use thiserror::Error;
 
+/// A bandwidth limit below this many bytes per second stalls a volume. It is probably missing its unit.
+pub const MIN_PLAUSIBLE_BANDWIDTH: u64 = 64 << 10;
 /// Volume sizes are multiples of this many bytes.
 pub const BLOCK: u64 = 4096;
 /// Minimum volume size in bytes.

@@ -78,6 +78,36 @@ pub fn days<T: TryFrom<u128>>(text: &str) -> Result<T, InvalidValue> {
     parse_count(text, DAY, "days")
 }
 
+/// The longest time for which a deleted volume is kept, in seconds.
+pub const MAX_KEEP_DELETED: u64 = 3650 * DAY.as_secs();
+
+/// Parses the time for which a deleted volume is kept, in seconds. `0`, `off` and an empty text keep none. Any other
+/// number needs a unit, or a week that was meant by `7` would end after seconds.
+pub fn keep_deleted(text: &str) -> Result<u64, InvalidValue> {
+    let trimmed = text.trim();
+    if ["", "0", "off"]
+        .iter()
+        .any(|word| word.eq_ignore_ascii_case(trimmed))
+    {
+        return Ok(0);
+    }
+    if trimmed.parse::<f64>().is_ok() {
+        return Err(InvalidValue::new(text, "needs a unit; examples: 12h, 7d"));
+    }
+    match seconds(text)? {
+        time @ 0..=MAX_KEEP_DELETED => Ok(time),
+        _ => Err(InvalidValue::new(text, "is longer than 3650 days")),
+    }
+}
+
+/// Seconds in the largest unit that needs no rounding.
+pub fn exact(seconds: u64) -> String {
+    let mut units = [(86_400, 'd'), (3600, 'h'), (60, 'm')].into_iter();
+    let unit = units.find(|(length, _)| seconds > 0 && seconds.is_multiple_of(*length));
+    let (length, unit) = unit.unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -130,8 +160,31 @@ mod tests {
         assert!(milliseconds("1500us").is_err() && milliseconds("50d").is_err());
     }
 
+    #[test]
+    fn the_time_in_the_trash_needs_a_unit() {
+        assert_eq!(
+            ["7d", " 1 Week", "OFF", "0"].map(keep_deleted),
+            [604_800, 604_800, 0, 0].map(Ok)
+        );
+        for (text, reason) in [
+            ("7", "needs a unit"),
+            ("1.5", "needs a unit"),
+            ("4000d", "is longer"),
+        ] {
+            assert!(
+                keep_deleted(text).unwrap_err().to_string().contains(reason),
+                "{text}"
+            );
+        }
+    }
+
     proptest! {
         #![proptest_config(crate::tests::seeded())]
+
+        #[test]
+        fn an_exact_time_parses_to_itself(count in 0_u64..3650, unit in prop::sample::select(&[1, 60, 86_400][..])) {
+            prop_assert_eq!(keep_deleted(&exact(count * unit)), Ok(count * unit));
+        }
 
         #[test]
         fn parts_add_up(h in 0_u64..1000, m in 0_u64..1000, s in 0_u64..1000) {

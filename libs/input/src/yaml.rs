@@ -101,7 +101,17 @@ impl Reader<'_> {
     fn nodes(&mut self, depth: usize) -> Result<Vec<Node>, Error> {
         let mut nodes = Vec::new();
         while let Some(next) = self.events.next() {
-            let (event, span) = next.map_err(|cause| error(cause.marker().line(), cause.info()))?;
+            let (event, span) = next.map_err(|cause| {
+                let problem = cause.info();
+                // A cron expression that begins with `*` reads as an alias.
+                let is_alias = problem.contains("anchor") || problem.contains("alias");
+                let remedy = if is_alias {
+                    "; put a value that begins with * or & in quotes"
+                } else {
+                    ""
+                };
+                error(cause.marker().line(), problem + remedy)
+            })?;
             let (line, budget) = (span.start.line(), self.budget);
             let too_deep = || error(line, format!("values are nested more than {MAX_DEPTH} deep"));
             let (content, anchor, size) = match event {

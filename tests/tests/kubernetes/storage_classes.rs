@@ -9,12 +9,14 @@ use anyhow::{Context as _, ensure};
 use stor_api::client::Error;
 use stor_api::objects::{NodeChange, PoolChange, VolumeState};
 use stor_proto::csi;
-use stor_proto::csi::volume_content_source::{Type as Source, VolumeSource};
+use stor_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use stor_tests::cluster::{POOL, STORAGE};
 use stor_tests::kubernetes::{Access, Claim, Kubernetes};
+use stor_tests::wait;
 
 use super::kubelet::options;
 use super::{tenant, with_mounts};
+use crate::backups::storctl;
 
 const SMALL: i64 = 100 << 20;
 
@@ -233,4 +235,48 @@ fn failed_mkfs_or_mount_names_its_cause() -> anyhow::Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn deleted_claim_waits_for_its_snapshots_and_then_in_the_trash() -> anyhow::Result<()> {
+    with_mounts(
+        "deleted_claim_waits_for_its_snapshots_and_then_in_the_trash",
+        |cluster| {
+            let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
+            let kept = claim(
+                &kubernetes,
+                "pvc-kept",
+                Access::files("ext4"),
+                &[("keepDeleted", "7d")],
+            )?;
+            kept.pod(0, "first")?.stop()?;
+            kept.detach(0)?;
+            let (name, snapshot) = (kept.id().to_owned(), kept.snapshot("snapshot-kept")?);
+            kept.delete()?;
+            let source = Source::Snapshot(SnapshotSource {
+                snapshot_id: snapshot.snapshot_id.clone(),
+            });
+            kubernetes
+                .claim_from_source("pvc-restored", SMALL, Access::files("ext4"), Some(source))?
+                .delete()?;
+            kubernetes.delete_snapshot(snapshot.snapshot_id)?;
+            wait::that(wait::LONG, "the volume has given up its name", || {
+                let names = storctl(cluster, "volume list -o name")?;
+                Ok(if names.is_empty() { Ok(()) } else { Err(names) })
+            })?;
+
+            let manifests = storctl(cluster, &format!("volume undelete {name}"))?;
+            for line in [
+                &format!("volumeHandle: \"{name}\""),
+                "namespace: \"shop\"",
+                "fsType: \"ext4\"\n",
+            ] {
+                ensure!(
+                    manifests.starts_with("---") && manifests.contains(line),
+                    "{line}: {manifests}"
+                );
+            }
+            Ok(())
+        },
+    )
 }

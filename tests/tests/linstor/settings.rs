@@ -7,6 +7,7 @@ use stor_tests::cluster::{self, POOL};
 use stor_tests::volume::Volume;
 
 use super::api::{Api, RD, RG, is_diskful};
+use crate::backups::{fill, refused, storctl};
 
 const RATIO: &str = "MaxOversubscriptionRatio";
 const TWO_PRIMARIES: &str = "DrbdOptions/Net/allow-two-primaries";
@@ -104,7 +105,7 @@ fn ignored_fields_and_removed_replicas_are_reported() -> anyhow::Result<()> {
 fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let api = Api::admin(cluster)?;
-        crate::backups::storctl(cluster, "class create plain --checksums off")?;
+        storctl(cluster, "class create plain --checksums off")?;
         for (group, name, state) in [
             ("DfltRscGrp", "res1", ChecksumState::On),
             ("plain", "res2", ChecksumState::Off),
@@ -112,6 +113,34 @@ fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
             api.spawn(group, name)?;
             Volume::of(cluster, name).wait_checksums("has its setting", |status| status.state == state)?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn deleted_resource_comes_back_from_the_trash_of_its_class() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let api = Api::admin(cluster)?;
+        storctl(cluster, "class create kept --keep-deleted 1d")?;
+        api.spawn("kept", "res1")?;
+        fill(Volume::of(cluster, "res1"), 1, 1)?;
+        check(
+            &api,
+            &format!("PUT {RD}/res1"),
+            &json!({"override_props": {"Aux/owner": "me"}}),
+            None,
+        )?;
+        refused(cluster, "volume rename res1 res2", "LINSTOR")?;
+        api.delete(&format!("{RD}/res1"))?;
+        ensure!(api.get(RD)? == json!([]) && api.resources("res1")?.is_empty());
+        // The name is free.
+        api.spawn("DfltRscGrp", "res1")?;
+        api.delete(&format!("{RD}/res1"))?;
+
+        storctl(cluster, "volume undelete res1")?;
+        let definition = api.get(&format!("{RD}/res1"))?;
+        ensure!(definition["props"]["Aux/owner"] == "me", "{definition}");
+        ensure!(api.nodes("res1", is_diskful)?.len() == 2);
         Ok(())
     })
 }

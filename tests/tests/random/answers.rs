@@ -20,7 +20,8 @@ pub(super) fn new_volume<'a>(words: &[&'a str]) -> Option<&'a str> {
         ["volume", "create" | "import", name, ..]
         | ["volume", "clone", _, name, ..]
         | ["snapshot", "restore", _, name, ..] => Some(name),
-        _ => option(words, "--as"),
+        ["backup", "restore", ..] => option(words, "--as"),
+        _ => None,
     }
 }
 
@@ -80,7 +81,27 @@ impl World {
             ["volume", "delete", _, "--keep-snapshots"] => {
                 !holds(&|one| !one.retired && one.volume.state != VolumeState::Deleting)
             }
-            ["volume", "delete", ..] => volume.is_none(),
+            ["volume", "delete", ..] => {
+                let kept = self
+                    .view
+                    .in_trash(name)
+                    .into_iter()
+                    .map(|id| (id, format!("{name} in the trash")));
+                self.model.kept.extend(kept);
+                volume.is_none()
+            }
+            ["volume", "purge", ..] => self.view.in_trash(name).is_empty(),
+            ["volume", "rename", _, new, ..] => {
+                volume.is_none() && self.id_of(new).as_deref() == answer.json["id"].as_str()
+            }
+            ["volume", "undelete", ..] => {
+                let id = answer.json["id"].as_str().unwrap_or_default();
+                let snapshots = self.model.deleted_with.remove(id).unwrap_or_default();
+                self.id_of(option(words, "--as").unwrap_or(name)).as_deref() == Some(id)
+                    && snapshots
+                        .iter()
+                        .all(|id| self.view.snapshots.iter().any(|one| one.id == *id))
+            }
             ["snapshot", "delete", ..] => self.view.snapshot(name).is_none(),
             ["backup", "delete", ..] => self.is_degraded || self.view.backup(name).is_none(),
             ["volume", "resize", ..] => holds(&|one| {

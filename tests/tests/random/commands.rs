@@ -36,7 +36,7 @@ fn settings(view: &View) -> String {
             details.checksums.state == ChecksumState::Off,
         );
         let rules = (&one.class, one.min_in_sync, &one.limits, &details.schedules);
-        (&one.id, one.size_bytes, replicas, users, flags, rules)
+        (&one.id, &one.name, one.size_bytes, replicas, users, flags, rules)
     });
     // The steps name what they create `n` and a number. Other snapshots are temporary, or are pruned.
     let snapshots = view.snapshots.iter().map(|one| &one.name);
@@ -197,7 +197,20 @@ impl World {
                     .iter()
                     .take(deleted)
                     .for_each(|(_, id)| _ = self.model.kept.remove(id));
+                // The other snapshots are temporary, or are pruned.
+                let snapshots = family
+                    .iter()
+                    .take(deleted)
+                    .filter(|(name, _)| name.contains("@n"));
+                self.model
+                    .deleted_with
+                    .insert(id, snapshots.map(|(_, id)| id.clone()).collect());
             }
+            ["volume", "purge", key, ..] => self
+                .view
+                .in_trash(key)
+                .iter()
+                .for_each(|id| _ = self.model.kept.remove(id)),
             ["snapshot", "delete", ..] => {
                 self.model.kept.remove(&id);
                 self.view.snapshots.retain(|one| one.id != id);

@@ -130,6 +130,9 @@ impl Draw {
             self.nth = self.pick(&[0, 0, 1, 1, 2]);
         }
         let operation = self.operation();
+        if operation.0 == Group::Names && !world.site.has_command("volume undelete")? {
+            return Ok(());
+        }
         self.last = Some(operation);
         let mut template = operation.2.to_owned();
         if template.contains("COMMAND") {

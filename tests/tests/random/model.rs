@@ -189,6 +189,8 @@ pub(super) struct Model {
     pub kept: BTreeMap<String, String>,
     /// The number of replicas that the operator has asked for, by volume ID.
     pub replicas: BTreeMap<String, usize>,
+    /// The IDs of the snapshots that were deleted together with a volume, by its ID. They come back with it.
+    pub deleted_with: BTreeMap<String, Vec<String>>,
 }
 
 impl Model {

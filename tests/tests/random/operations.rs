@@ -16,6 +16,7 @@ pub(super) enum Group {
     Scrubs,
     Schedules,
     Backups,
+    Names,
     Processes,
     Freezes,
     Controllers,
@@ -33,7 +34,7 @@ use Group::*;
 /// The features that delete or replace copies of data. Each run has one.
 pub(super) const DELETING: &[Group] = &[Replicas, Replicas, Schedules, Schedules, Backups, Nodes];
 pub(super) const FEATURES: &[Group] = &[
-    Volumes, Replicas, Nodes, Pools, Snapshots, Clones, Scrubs, Schedules, Backups,
+    Volumes, Replicas, Nodes, Pools, Snapshots, Clones, Scrubs, Schedules, Backups, Names,
 ];
 /// The faults that restart no process. A soak has only these, because a restart would hide a leak.
 pub(super) const SOAK_FAULTS: &[Group] = &[
@@ -114,6 +115,11 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (Backups, 2, "backup restore BACKUP --as NEW --if-exists fail"),
     (Backups, 2, "backup restore BACKUP --into DETACHED"),
     (Backups, 1, "remote set r --bandwidth-limit 0|8Mi"),
+    (Names, 3, "volume rename DETACHED NEW"),
+    (Names, 2, "volume set DETACHED --property stor/keep-deleted=1d; volume delete VOLUME -|--snapshots|--keep-snapshots"),
+    (Names, 3, "class create bin --keep-deleted 1d; volume set DETACHED --class bin; volume delete VOLUME --snapshots; volume undelete VOLUME -|--as&NEW"),
+    (Names, 2, "volume undelete a|b|c -|--as&NEW"),
+    (Names, 1, "volume set DETACHED --property stor/keep-deleted=1d; volume delete VOLUME --snapshots; volume purge VOLUME"),
     (Processes, 4, "kill|stop HOLDER|SPARED|SPARED|NODE|k1"),
     (Processes, 2, "kill HOLDER; heal HOLDER"),
     (Processes, 1, "kill s1; kill s2; kill s3; heal HOLDER"),

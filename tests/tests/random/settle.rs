@@ -8,7 +8,7 @@ use std::{fs, thread};
 use anyhow::{bail, ensure};
 use stor_api::objects::{
     BackupJob, ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState,
-    SnapshotState, Status,
+    SnapshotState, Status, VolumeState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
@@ -39,6 +39,12 @@ impl World {
         self.heal(None)?;
         self.until(UNSETTLED, Self::lift_restrictions)?;
         self.until(UNSETTLED, Self::unfinished_jobs)?;
+        for (number, one) in self.view.trash.clone().iter().enumerate() {
+            let id = &one.volume.id;
+            if one.volume.state != VolumeState::Deleting {
+                self.insist(&format!("volume undelete {id} --as undeleted{number}"))?;
+            }
+        }
         self.read_everything()?;
         self.give_up_what_is_not_owed()?;
         self.until(UNSETTLED, |world| Ok(world.passing_state()))?;
@@ -291,6 +297,13 @@ impl World {
             }
             self.insist(&format!("volume delete {name} --snapshots --ignore-not-found"))?;
         }
+        self.until(UNSETTLED, |world| {
+            let ids: Vec<_> = world.view.trash.iter().map(|one| one.volume.id.clone()).collect();
+            for id in &ids {
+                world.step(&format!("volume purge {id}"))?;
+            }
+            Ok((!world.view.trash.is_empty()).then(|| "the trash is not empty".to_owned()))
+        })?;
         for one in self.view.backups.clone() {
             self.insist(&format!(
                 "backup delete {}@{} --ignore-not-found",

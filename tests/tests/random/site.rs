@@ -39,6 +39,8 @@ pub(super) struct View {
     pub volumes: Vec<VolumeDetails>,
     pub snapshots: Vec<Snapshot>,
     pub backups: Vec<Backup>,
+    /// The volumes in the trash that have given up their names.
+    pub trash: Vec<VolumeDetails>,
 }
 
 impl View {
@@ -63,9 +65,25 @@ impl View {
         all.filter(move |one| one.volume == volume && one.state == SnapshotState::Ready)
     }
 
-    /// The newest one is first.
+    /// The backups under this name, and those that its volume has under former names. The newest one is first.
     pub(super) fn backups_of(&self, volume: &str) -> impl Iterator<Item = &Backup> {
-        self.backups.iter().rev().filter(move |one| one.volume == volume)
+        let id = self.volume(volume).map(|one| &one.volume.id);
+        self.backups
+            .iter()
+            .rev()
+            .filter(move |one| one.volume == volume || Some(&one.volume_id) == id)
+    }
+
+    /// The IDs of the volumes in the trash that had this name, or have this ID.
+    pub(super) fn in_trash(&self, key: &str) -> Vec<String> {
+        let matches = |one: &&VolumeDetails| {
+            one.volume.id == key || one.deleted.as_ref().is_some_and(|deleted| deleted.name == key)
+        };
+        self.trash
+            .iter()
+            .filter(matches)
+            .map(|one| one.volume.id.clone())
+            .collect()
     }
 }
 
@@ -122,6 +140,17 @@ impl Site {
     pub(super) fn pool(&self, node: &str, pool: &str) -> PathBuf {
         let directory = if pool == POOL { "pool" } else { pool };
         self.cluster.dir().join(node).join(directory)
+    }
+
+    /// Whether the release under test has a command.
+    pub(super) fn has_command(&self, command: &str) -> anyhow::Result<bool> {
+        let mut help = Command::new(self.cluster.program("storctl"));
+        Ok(help
+            .args(command.split(' '))
+            .arg("--help")
+            .output()?
+            .status
+            .success())
     }
 
     pub(super) fn storctl(&self, line: &str) -> anyhow::Result<Answer> {

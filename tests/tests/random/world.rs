@@ -220,6 +220,15 @@ impl World {
         let Some(mut volumes) = self.site.get::<Vec<VolumeDetails>>("volume list")? else {
             return Ok(false);
         };
+        // Earlier releases have no trash.
+        let mut trash: Vec<VolumeDetails> = Vec::new();
+        if self.steps.iter().any(|step| step.contains("keep-deleted")) {
+            let Some(listed) = self.site.get("volume list --deleted")? else {
+                return Ok(false);
+            };
+            trash = listed;
+            trash.retain(|one| volumes.iter().all(|other| other.volume.id != one.volume.id));
+        }
         volumes.retain(|one| one.volume.name != STEADY_VOLUME);
         snapshots.retain(|one| volumes.iter().any(|volume| volume.volume.name == one.volume));
         snapshots.sort_by(|one, other| one.created.cmp(&other.created));
@@ -230,10 +239,18 @@ impl World {
             volumes,
             snapshots,
             backups,
+            trash,
         };
         let before = std::mem::replace(&mut self.view, view);
         self.adopt_new_objects(has_listed_backups);
         self.excuse_removals(&before);
+        // Nobody has watched the replicas of a volume while it was in the trash.
+        for (object, id) in self.objects() {
+            let volume = object.split('@').next().and_then(|name| self.id_of(name));
+            if volume.is_some_and(|volume| !before.in_trash(&volume).is_empty()) {
+                self.excuse_removal(&object, &id);
+            }
+        }
         self.check_nothing_vanished(&before)?;
         Ok(true)
     }
@@ -288,7 +305,12 @@ impl World {
 
     /// Checks that only a command or a schedule deletes something, and that a schedule leaves a lost block's last copy.
     fn check_nothing_vanished(&self, before: &View) -> anyhow::Result<()> {
-        let volumes = self.view.volumes.iter().map(|one| one.volume.id.clone());
+        let volumes = self
+            .view
+            .volumes
+            .iter()
+            .chain(&self.view.trash)
+            .map(|one| one.volume.id.clone());
         let snapshots = self
             .view
             .snapshots

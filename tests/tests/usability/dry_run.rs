@@ -14,6 +14,9 @@ remote create r file://{dir}/remote
 volume create a 4Mi --replicas 2
 volume create b 4Mi --replicas 3
 volume create e 4Mi --encrypt --key-file {dir}/key
+volume import d {dir}/image
+volume set d --property stor/keep-deleted=1d
+volume delete d --yes
 snapshot create a@s
 backup create a@s --remote r
 schedule create n --cron @yearly --keep 1 --volume a
@@ -44,6 +47,9 @@ volume create c 4Mi
 volume create c --from-snapshot a@s
 volume clone a c
 volume delete a e --snapshots
+volume undelete d
+volume purge d
+volume rename a c
 volume resize a 8Mi
 volume set a --replicas 3 --protect --property k=v
 volume rekey e --key-file {dir}/key --new-key-file {dir}/file.yaml

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
-use stor_api::objects::{Page, Plan, Tombstone};
+use stor_api::objects::{Page, PlanDetails, Tombstone};
 use stor_host::lock;
 use stor_input::text::printable;
 
@@ -194,8 +194,15 @@ impl Output {
         }
     }
 
+    /// Prints a warning to standard error, unless a document reports it.
+    pub fn warn(&self, text: &str) {
+        if matches!(self.format, Format::Table | Format::Name) {
+            note(&format!("warning: {text}"));
+        }
+    }
+
     /// Prints the steps that are about to run, for table output only. Scripts get them with `--dry-run`.
-    pub fn announce(&self, plan: &Plan) {
+    pub fn announce(&self, plan: &PlanDetails) {
         if self.format == Format::Table {
             for step in preview_steps(&plan.steps) {
                 note(&format!("will {}", printable(&step)));
@@ -204,7 +211,7 @@ impl Output {
     }
 
     /// Prints the result of a dry run.
-    pub fn plan(&self, plan: &Plan) -> Result<(), Failure> {
+    pub fn plan(&self, plan: &PlanDetails) -> Result<(), Failure> {
         self.object(plan, |plan| {
             let steps: Vec<String> = plan
                 .steps
@@ -215,6 +222,10 @@ impl Output {
             if text.is_empty() {
                 text.push_str("nothing would change\n");
             }
+            let warnings = plan.consequences.iter().map(|one| ("warning", &one.message));
+            for (kind, line) in warnings.chain(plan.notes.iter().map(|line| ("note", line))) {
+                text.extend([kind, ": ", &printable(line), "\n"]);
+            }
             if !plan.placement.is_empty() {
                 text.extend([format!("\n{}", placement_table(&plan.placement).render(width()))]);
             }
@@ -224,10 +235,7 @@ impl Output {
 
     /// Prints the result of a dry run that has one step.
     pub fn step(&self, step: String) -> Result<(), Failure> {
-        self.plan(&Plan {
-            steps: vec![step],
-            placement: Vec::new(),
-        })
+        self.plan(&PlanDetails::new(vec![step], Vec::new()))
     }
 
     /// Prints the outcome for an object that no longer exists or has no API response: `text` for table
@@ -309,10 +317,15 @@ pub fn width() -> Option<usize> {
     (size.ws_col > 0).then_some(usize::from(size.ws_col))
 }
 
+/// Whether a user can be asked.
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
 /// Asks for confirmation before a destructive operation. Fails if there is no terminal.
 pub fn confirm(question: &str, command: &str) -> Result<(), Failure> {
     use crate::error::Exit;
-    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+    if !is_interactive() {
         return Err(
             Failure::new(Exit::Usage, format!("{command} requires confirmation"))
                 .detail(format!(

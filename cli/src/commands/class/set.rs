@@ -4,7 +4,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use stor_api::calls;
 use stor_api::name::TransportKind;
-use stor_api::objects::{Checksums, ClassChange, ClassDetails as Class, ClassRequest, ClassSpec, Locality};
+use stor_api::objects::{Checksums, ClassChange, Locality};
 
 use crate::ceiling::CeilingArgs;
 use crate::commands::completion;
@@ -60,6 +60,9 @@ pub(crate) struct SetArgs {
     /// for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     request_timeout: Option<Timeout>,
+    /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d; 0 deletes them at once
+    #[arg(long, group = "change", value_name = "DURATION", value_parser = stor_input::duration::keep_deleted)]
+    keep_deleted: Option<u64>,
     #[command(flatten)]
     ceiling: CeilingArgs,
 }
@@ -105,6 +108,7 @@ impl SetArgs {
         change.sector_size = self.sector_size;
         change.checksums = self.checksums;
         change.locality = self.locality;
+        change.keep_deleted_seconds = self.keep_deleted;
         change.silence_timeout_ms = self.silence_timeout.map(|timeout| timeout.0);
         change.request_timeout_ms = self.request_timeout.map(|timeout| timeout.0);
         change
@@ -128,58 +132,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     } else {
         "updated"
     };
-    context
-        .out
-        .object(&class, |_| format!("class {name} {result}\n"))?;
-    for remark in effects_on_volumes(&before.spec, &class) {
-        context.out.remark(&remark);
-    }
-    Ok(())
-}
-
-/// Describes what the change means for the existing volumes of the class.
-fn effects_on_volumes(before: &ClassRequest, class: &Class) -> Vec<String> {
-    let timeouts = |spec: &ClassRequest| (spec.silence_timeout_ms, spec.request_timeout_ms);
-    let has_new_timeouts = timeouts(before) != timeouts(&class.spec);
-    let has_new_locality = before.locality != class.spec.locality;
-    let checksums = class.spec.checksums.filter(|new| before.checksums != Some(*new));
-    let before = &ClassSpec::from(before.clone());
-    let after = &ClassSpec::from(class.spec.clone());
-    let volumes = match class.volumes {
-        0 => return Vec::new(),
-        1 => "the existing volume".to_owned(),
-        count => format!("the {count} existing volumes"),
-    };
-    let placement = ClassSpec {
-        transport: before.transport.clone(),
-        scrub_days: before.scrub_days,
-        ..after.clone()
-    };
-    let mut remarks = Vec::new();
-    if placement != *before {
-        remarks.push(format!(
-            "the placement of {volumes} is unchanged; to apply the class, run `storctl volume set VOLUME --class {}`",
-            after.name
-        ));
-    }
-    if after.transport != before.transport {
-        remarks.push(format!("the transport applies to {volumes} from the next attach"));
-    }
-    if after.scrub_days != before.scrub_days {
-        remarks.push(format!("the scrub interval applies to {volumes} immediately"));
-    }
-    if let Some(new) = checksums {
-        remarks.push(format!(
-            "the checksums of {volumes} are unchanged; run `storctl volume set VOLUME --checksums {new}`"
-        ));
-    }
-    if has_new_locality {
-        remarks.push(format!("the locality applies to {volumes} immediately"));
-    }
-    if has_new_timeouts {
-        remarks.push(format!("the timeouts apply to {volumes} immediately"));
-    }
-    remarks
+    context.out.object(&class, |_| format!("class {name} {result}\n"))
 }
 
 #[cfg(test)]
@@ -217,22 +170,5 @@ mod tests {
             r#"{"silence_timeout_ms":2500,"request_timeout_ms":null}"#
         );
         assert_eq!(parse(&[]).unwrap_err().exit_code(), 2);
-    }
-
-    #[test]
-    fn output_explains_the_effect_on_existing_volumes() {
-        let before: ClassSpec = serde_json::from_str(r#"{"name": "gold"}"#).unwrap();
-        let effects = |flag, volumes| {
-            let mut class = Class::default();
-            class.spec = parse(&[flag]).unwrap().apply_to(before.clone()).into();
-            class.volumes = volumes;
-            effects_on_volumes(&before.clone().into(), &class).join("\n")
-        };
-        assert_eq!(effects("--spread=zone", 0), "");
-        assert!(effects("--spread=zone", 2).ends_with("volume set VOLUME --class gold`"));
-        assert_eq!(
-            effects("--scrub-days=7", 1),
-            "the scrub interval applies to the existing volume immediately"
-        );
     }
 }

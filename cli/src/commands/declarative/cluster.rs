@@ -3,6 +3,7 @@
 use serde_json::Value;
 use stor_api::calls::{Call, Method};
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
+use stor_api::objects::is_linstor_definition;
 use stor_input::settings::{Kind, Rule};
 
 use super::object::{Object, Objects, all, inherited, is_internal};
@@ -60,13 +61,48 @@ pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
         }
     }
     // A LINSTOR volume that was never attached has only its annotation.
-    for annotation in list(context, "annotations/volume").await? {
+    let mut annotations = list(context, "annotations/volume").await?;
+    annotations.retain(|one| is_linstor_definition(at(one, "value")));
+    for annotation in annotations {
         let name = at(&annotation, "name").as_str().unwrap_or_default();
         if let Some(volume) = objects.get_mut(&(Kind::Volume, name.to_owned())) {
             volume.excluded = Some(LINSTOR);
         }
     }
     Ok(objects)
+}
+
+/// The objects that no file can declare, as far as the caller may list them: a noun and a count for each kind.
+pub(super) async fn undeclarable(context: &Context) -> Result<Vec<(&'static str, usize)>, Failure> {
+    let mut counts = Vec::new();
+    for (noun, path) in [
+        ("targets", "targets"),
+        ("mirrors", "mirrors"),
+        ("webhooks", "webhooks"),
+        ("tokens", "tokens"),
+        ("volumes in the trash", "trash"),
+    ] {
+        counts.push((noun, visible(list(context, path).await)?.len()));
+    }
+    let provider = visible(get(context, "/oidc").await)?;
+    counts.push(("OpenID providers", usize::from(!provider.is_null())));
+    counts.retain(|(_, count)| *count > 0);
+    Ok(counts)
+}
+
+/// Takes what the caller may not read, and what an older controller does not have, for empty.
+fn visible<T: Default>(result: Result<T, Failure>) -> Result<T, Failure> {
+    match result {
+        Err(failure)
+            if failure
+                .problem
+                .as_ref()
+                .is_some_and(|problem| matches!(problem.status, 403 | 404)) =>
+        {
+            Ok(T::default())
+        }
+        result => result,
+    }
 }
 
 /// Extracts the settings from an object of the API.
@@ -105,6 +141,7 @@ pub(super) fn convert(kind: Kind, item: &Value) -> Object {
             at(item, "state").as_str(),
             Some("pending" | "creating" | "failed")
         ) || at(item, "growing_to_bytes").is_u64());
+    object.outdated = serde_json::from_value(at(item, "outdated_rules").clone()).unwrap_or_default();
     object.excluded = match kind {
         Kind::Node if at(item, "tenant").is_string() => Some("managed by a tenant"),
         Kind::Volume if at(item, "retired") == true || at(item, "state") == "deleting" => {

@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use serde_json::Value;
-use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_api::objects::{ConsequenceKind, PlanDetails, SCHEDULE_PROPERTY};
 use stor_input::settings::{Kind, PLACEMENT};
+use stor_input::text::printable;
 
+use super::allowed::Allowed;
 use super::cluster::{self, at};
 use super::files::MAX_ERRORS;
-use super::object::{Object, Objects};
+use super::object::{Object, Objects, find};
 use super::plan::{Change, Plan};
 use super::requests::{self, Request};
 use super::secrets;
@@ -26,11 +28,67 @@ fn refused(exit: Exit, errors: &[String]) -> Failure {
         .help("correct the files or the cluster, and run the command again")
 }
 
-/// Checks the plan without changing anything, and returns the requests of each change.
-pub(super) async fn prepare(context: &Context, plan: &Plan<'_>) -> Result<Vec<Vec<Request>>, Failure> {
-    if !plan.refusals.is_empty() {
-        return Err(refused(Exit::Conflict, &plan.refusals));
+pub(super) fn refuse_any(refusals: &[String]) -> Result<(), Failure> {
+    if refusals.is_empty() {
+        Ok(())
+    } else {
+        Err(refused(Exit::Conflict, refusals))
     }
+}
+
+/// What the controller has said about the requests, and how far they have got.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The accepted consequences and the notes.
+    pub(super) plan: PlanDetails,
+    /// The positions of the changes that are complete.
+    pub(super) done: BTreeSet<usize>,
+}
+
+impl Progress {
+    /// Records and prints what a request means. Returns the refusals of the consequences that are not allowed.
+    fn review(
+        &mut self,
+        context: &Context,
+        allowed: &Allowed,
+        place: (&Object, &str),
+        plan: &PlanDetails,
+    ) -> Vec<String> {
+        let (object, field) = place;
+        let mut refusals = Vec::new();
+        for risk in plan
+            .risks()
+            .filter(|risk| !self.plan.consequences.contains(risk))
+            .collect::<Vec<_>>()
+        {
+            let line = object.error(field, &printable(&risk.message));
+            if allowed.is_lenient || allowed.accepts(risk.kind) {
+                self.plan.consequences.push(risk.clone());
+                context.out.warn(&line);
+            } else {
+                refusals.push(format!(
+                    "{}; {}",
+                    line.trim_end_matches('.'),
+                    Allowed::remedy(risk.kind)
+                ));
+            }
+        }
+        for note in &plan.notes {
+            context.out.remark(&format!("{object}: {}", printable(note)));
+            self.plan.notes.push(note.clone());
+        }
+        refusals
+    }
+}
+
+/// Checks the plan without changing anything, and returns the requests of each change.
+pub(super) async fn prepare(
+    context: &Context,
+    plan: &Plan<'_>,
+    allowed: &Allowed,
+    progress: &mut Progress,
+) -> Result<Vec<Vec<Request>>, Failure> {
+    refuse_any(&plan.refusals)?;
     let (mut prepared, mut errors) = (Vec::new(), Vec::new());
     for change in &plan.changes {
         match secrets::of(change) {
@@ -43,17 +101,24 @@ pub(super) async fn prepare(context: &Context, plan: &Plan<'_>) -> Result<Vec<Ve
     }
     let pending: BTreeSet<_> = plan.changes.iter().map(|change| change.wanted.key()).collect();
     let kinds: BTreeSet<_> = pending.iter().map(|key| key.0).collect();
-    for (change, requests) in plan.changes.iter().zip(&prepared) {
+    let get_class = plan
+        .changes
+        .iter()
+        .filter(|change| change.wanted.kind == Kind::Volume && change.has("class"));
+    let get_class: BTreeSet<_> = get_class.map(|change| change.wanted.id()).collect();
+    for (change, requests) in plan.changes.iter().zip(&mut prepared) {
         let after = plan.result.get(&change.wanted.key()).unwrap_or(change.wanted);
         let mut awaited = after.references();
         awaited.retain(|(_, kind, name)| pending.contains(&(*kind, (*name).to_owned())));
         let awaits = |kind| awaited.iter().any(|reference| reference.1 == kind);
         let is_new = change.current.is_none();
-        for (index, request) in requests.iter().enumerate() {
-            let mut request = request.clone();
+        for (index, original) in requests.iter_mut().enumerate() {
+            let mut request = original.clone();
             if let (true, Kind::Volume, Value::Object(body)) =
                 (is_new && index == 0, after.kind, &mut request.body)
             {
+                // A new remote may have backups of it.
+                original.is_unplanned = kinds.contains(&Kind::Remote);
                 // Ask for an equivalent volume that the controller can place now.
                 if awaits(Kind::Tenant) {
                     body.remove("tenant");
@@ -67,10 +132,36 @@ pub(super) async fn prepare(context: &Context, plan: &Plan<'_>) -> Result<Vec<Ve
                     body.extend(rules.map(|field| (field.to_owned(), after.get(field).clone())));
                 }
             }
-            let Err(error) = context.client.send(request.call().dry_run()).await else {
-                continue;
+            let failure = match context.client.send(request.call().plan()).await {
+                Ok(mut planned) => {
+                    planned.consequences.retain(|one| {
+                        let follows = |name: &String| {
+                            get_class.contains(name) || declares_all_rules(plan, change, name)
+                        };
+                        one.kind != ConsequenceKind::LeavesVolumesBehind || !one.volumes.iter().all(follows)
+                    });
+                    // The pool that a class lacks may be in the files.
+                    if after.kind == Kind::Class && kinds.contains(&Kind::Pool) {
+                        planned.notes.clear();
+                    }
+                    errors.extend(progress.review(
+                        context,
+                        allowed,
+                        (change.wanted, request.field),
+                        &planned,
+                    ));
+                    continue;
+                }
+                Err(error) => Failure::from(error),
             };
-            let failure = Failure::from(error);
+            // Of the further settings of a new object, only a bandwidth can have a consequence.
+            let is_limit = request
+                .body
+                .get("limits")
+                .unwrap_or(&request.body)
+                .get("bytes_per_second")
+                .is_some();
+            original.is_unplanned = !is_new || index == 0 || is_limit;
             // An earlier change can lift these refusals. The plan has checked what it can of them.
             let is_premature = match failure.problem.as_ref().map(|problem| problem.code()) {
                 Some("no-placement") => {
@@ -98,7 +189,17 @@ pub(super) async fn prepare(context: &Context, plan: &Plan<'_>) -> Result<Vec<Ve
             }
         }
     }
-    Ok(prepared)
+    refuse_any(&errors).map(|()| prepared)
+}
+
+/// Whether the files give the volume `name` its own value for every rule that the `class` changes.
+fn declares_all_rules(plan: &Plan<'_>, class: &Change<'_>, name: &str) -> bool {
+    let mut changed = PLACEMENT
+        .into_iter()
+        .chain(["replicas"])
+        .filter(|rule| class.has(rule));
+    let declared = find(plan.files, Kind::Volume, name);
+    declared.is_some_and(|volume| changed.all(|rule| volume.has(rule)))
 }
 
 fn joins_schedule(change: &Change<'_>, request: &Request) -> bool {
@@ -123,24 +224,39 @@ pub(super) async fn run(
     context: &Context,
     plan: &Plan<'_>,
     prepared: &[Vec<Request>],
+    allowed: &Allowed,
+    progress: &mut Progress,
 ) -> Result<(), Failure> {
     const OUTCOME: &str = "earlier changes remain; run the command again to continue";
     // A volume and a schedule can name each other, so volumes join their schedules in a second round.
     for is_joining in [false, true] {
-        for (change, requests) in plan.changes.iter().zip(prepared) {
+        for (position, (change, requests)) in plan.changes.iter().zip(prepared).enumerate() {
             for (index, request) in requests.iter().enumerate() {
                 if joins_schedule(change, request) != is_joining {
                     continue;
                 }
-                let sent = send(context, change, request, index == 0).await;
-                sent.map_err(|failure| locate(failure, change.wanted, request.field, OUTCOME))?;
-                if index + 1 == requests.len() && context.out.format == Format::Table {
-                    let verb = if change.current.is_some() {
-                        "updated"
-                    } else {
-                        "created"
-                    };
-                    output::print(&format!("{} {verb}\n", change.wanted))?;
+                let sent = async {
+                    if request.is_unplanned {
+                        let planned = context.client.send(request.call().plan()).await?;
+                        let refusals =
+                            progress.review(context, allowed, (change.wanted, request.field), &planned);
+                        if !refusals.is_empty() {
+                            return Err(Failure::new(Exit::Conflict, "it was not applied")
+                                .detail(refusals.join("\n")));
+                        }
+                    }
+                    send(context, change, request, index == 0).await
+                };
+                sent.await
+                    .map_err(|failure| locate(failure, change.wanted, request.field, OUTCOME))?;
+                if index + 1 == requests.len() {
+                    progress.done.insert(position);
+                    if context.out.format == Format::Table {
+                        output::print(&match change.current {
+                            Some(_) => format!("{} updated\n{}", change.wanted, change.describe_fields()),
+                            None => format!("{} created\n", change.wanted),
+                        })?;
+                    }
                 }
             }
         }
@@ -166,11 +282,7 @@ async fn send(
     }
     let response: Value = context.client.send(request.call().returning()).await?;
     if let Some(warning) = at(&response, "warning").as_str() {
-        output::note(&format!(
-            "warning: {}: {}",
-            change.wanted,
-            stor_input::text::printable(warning)
-        ));
+        output::note(&format!("warning: {}: {}", change.wanted, printable(warning)));
     }
     let is_created = is_first && change.current.is_none();
     let must_wait = match kind {

@@ -5,15 +5,16 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use stor_api::objects::{LOCALITY_PROPERTY, Locality};
+use stor_api::objects::{KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Locality};
 use stor_backup::{Credentials, Settings};
 use stor_input::settings::{Kind, Omitted};
-use stor_input::text;
 use stor_input::yaml::{self, Content, Node};
+use stor_input::{duration, text};
 
 use super::object::{Object, Objects, is_internal};
 use super::value;
 use crate::error::{Exit, Failure};
+use crate::output::note;
 
 /// Maximum size of all files together, in bytes.
 const MAX_TOTAL_SIZE: usize = 16 << 20;
@@ -76,6 +77,13 @@ impl Loader {
             let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
             if !is_hidden && (extension == "yaml" || extension == "yml" || child.is_dir()) {
                 children.push(child);
+            } else if !is_hidden && extension == "json" {
+                // It may be a schema, or the file of another tool.
+                let path = child.to_string_lossy();
+                note(&format!(
+                    "note: skipped {}; to read it, name it with -f",
+                    text::printable(&path)
+                ));
             }
         }
         children.sort();
@@ -218,6 +226,9 @@ fn normalize(object: &mut Object) -> Result<(), String> {
     }
     if let Some(Err(expected)) = object.property(LOCALITY_PROPERTY).map(str::parse::<Locality>) {
         return Err(object.error("properties", &format!("{LOCALITY_PROPERTY}: {expected}")));
+    }
+    if let Some(Err(error)) = object.property(KEEP_DELETED_PROPERTY).map(duration::keep_deleted) {
+        return Err(object.error("properties", &format!("{KEEP_DELETED_PROPERTY}: {error}")));
     }
     let targets = ["volume", "class", "selector", "catalogue"];
     match object.kind {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use serde_json::Value;
-use stor_api::objects::{LOCALITY_PROPERTY, SCHEDULE_PROPERTY};
+use stor_api::objects::{KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, SCHEDULE_PROPERTY};
 use stor_input::settings::{Kind, Setting};
 
 /// Objects by kind and [`Object::id`].
@@ -25,6 +25,8 @@ pub(super) struct Object {
     pub(super) excluded: Option<&'static str>,
     /// Whether this pool or volume of the cluster has failed, or is still being created or resized.
     pub(super) is_unsettled: bool,
+    /// The settings in which this volume of the cluster still has the earlier rules of its class.
+    pub(super) outdated: Vec<String>,
 }
 
 impl Object {
@@ -36,6 +38,7 @@ impl Object {
             lines: BTreeMap::new(),
             excluded: None,
             is_unsettled: false,
+            outdated: Vec::new(),
         }
     }
 
@@ -145,5 +148,5 @@ pub(super) fn inherited(objects: &Objects, volume: &Object, name: &str) -> Value
 /// Whether Stor's own programs maintain a property.
 pub(super) fn is_internal(key: &str) -> bool {
     (key.starts_with("stor/") || key.starts_with("kubernetes/"))
-        && ![SCHEDULE_PROPERTY, LOCALITY_PROPERTY].contains(&key)
+        && ![SCHEDULE_PROPERTY, LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY].contains(&key)
 }

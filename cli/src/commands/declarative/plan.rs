@@ -1,16 +1,19 @@
 //! The differences between files and a cluster, and the reasons to refuse them. There is no I/O here.
 //!
 //! The controller cannot check a request against objects that do not exist yet. The rules that span objects are
-//! therefore also checked here, against the configuration that the cluster will have.
+//! therefore also checked here, against the configuration that the cluster will have. So are the consequences
+//! that a value alone shows, because `diff` must work for a viewer, who may not make a dry run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_api::objects::{ConsequenceKind, SCHEDULE_PROPERTY};
+use stor_api::size::MIN_PLAUSIBLE_BANDWIDTH;
 use stor_input::settings::{Kind, PLACEMENT, Rule, Setting};
 
+use super::allowed::Allowed;
 use super::object::{Object, Objects, all, find, inherited, is_internal};
-use super::value;
+use super::{class_rules, value};
 
 /// An object to create or update.
 #[derive(Debug)]
@@ -24,23 +27,36 @@ pub(super) struct Change<'a> {
 /// All changes, in the order of their kinds.
 #[derive(Debug)]
 pub(super) struct Plan<'a> {
+    pub(super) files: &'a Objects,
     pub(super) changes: Vec<Change<'a>>,
     /// The cluster after the changes.
     pub(super) result: Objects,
     /// Why the changes cannot be applied, with file and line.
     pub(super) refusals: Vec<String>,
+    /// The differences that remain after the changes.
+    pub(super) unmet: Vec<String>,
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(files: &'a Objects, cluster: &'a Objects) -> Self {
+    pub(super) fn new(files: &'a Objects, cluster: &'a Objects, allowed: &Allowed) -> Self {
         let (mut changes, mut result, mut refusals) = (Vec::new(), cluster.clone(), Vec::new());
+        let mut unmet = class_rules::left_behind(files, cluster);
         for (key, wanted) in files {
             let current = cluster.get(key);
-            let fields = wanted
-                .kind
-                .settings()
-                .iter()
-                .filter(|field| differs(field, wanted, current));
+            let volume = current.filter(|current| current.kind == Kind::Volume);
+            // Its tenant may grow a volume, and must not be able to stop all other changes that way.
+            let has_grown =
+                volume.is_some_and(|one| one.has("tenant") && one.number("size") > wanted.number("size"));
+            unmet.extend(
+                has_grown
+                    .then(|| wanted.error("size", "it is larger than declared; raise its size in the file")),
+            );
+            let is_reapplied = volume.is_some_and(|volume| class_rules::is_reapplied(volume, files, cluster));
+            let fields = wanted.kind.settings().iter().filter(|field| match field.name {
+                "size" if has_grown => false,
+                "class" if is_reapplied => true,
+                _ => differs(field, wanted, current),
+            });
             let change = Change {
                 wanted,
                 current,
@@ -71,18 +87,20 @@ impl<'a> Plan<'a> {
         }
         for change in &changes {
             let mut refuse = |field: &str, problem: &str| refusals.push(change.wanted.error(field, problem));
-            change.check(&result, &mut refuse);
+            change.check(&result, allowed, &mut refuse);
             if let Some(after) = result
                 .get(&change.wanted.key())
                 .filter(|after| after.kind == Kind::Volume)
             {
-                change.check_volume(after, &result, &usage, &mut refuse);
+                change.check_volume(after, (&result, &usage), allowed, &mut refuse);
             }
         }
         Self {
+            files,
             changes,
             result,
             refusals,
+            unmet,
         }
     }
 }
@@ -105,7 +123,7 @@ impl Change<'_> {
         self.fields.iter().any(|field| field.name == name)
     }
 
-    fn check(&self, result: &Objects, refuse: &mut dyn FnMut(&str, &str)) {
+    fn check(&self, result: &Objects, allowed: &Allowed, refuse: &mut dyn FnMut(&str, &str)) {
         let (wanted, noun) = (self.wanted, self.wanted.kind.noun());
         for (field, kind, name) in wanted.references() {
             if self.has(field) && find(result, kind, name).is_none() {
@@ -114,6 +132,36 @@ impl Change<'_> {
                     &format!(
                         "{} {name:.80} is neither in the cluster nor in the files",
                         kind.noun()
+                    ),
+                );
+            }
+        }
+        let pool = wanted.text("pool");
+        // A script may create the pool afterwards. It gets the controller's note.
+        if wanted.kind == Kind::Class
+            && self.has("pool")
+            && !(pool.is_empty()
+                || allowed.is_lenient
+                || all(result, Kind::Pool).any(|one| one.text("name") == pool))
+        {
+            refuse(
+                "pool",
+                &format!("pool {pool} is neither in the cluster nor in the files"),
+            );
+        }
+        for name in ["bandwidth", "max_bandwidth"]
+            .into_iter()
+            .filter(|name| self.has(name))
+        {
+            let (bytes, kind) = (wanted.number(name), ConsequenceKind::InterruptsIo);
+            // A script that means whole KiB has not forgotten the unit.
+            let is_meant = allowed.accepts(kind) || allowed.is_lenient && bytes.is_multiple_of(1024);
+            if (1..MIN_PLAUSIBLE_BANDWIDTH).contains(&bytes) && !is_meant {
+                let remedy = Allowed::remedy(kind);
+                refuse(
+                    name,
+                    &format!(
+                        "{bytes} bytes per second would stall its I/O; check its unit, as in 200Mi; {remedy}"
                     ),
                 );
             }
@@ -148,13 +196,14 @@ impl Change<'_> {
                     &format!("{name} cannot change from {old} to {new}; keep it, or declare a new {noun}"),
                 );
             } else if field.rule == Rule::Rising && wanted.number(name) < current.number(name) {
+                let kind = match name {
+                    "replicas" => ConsequenceKind::LowersRedundancy,
+                    _ => ConsequenceKind::DeletesData,
+                };
                 let remedy = match name {
                     "size" => "a volume cannot shrink".to_owned(),
-                    _ => format!(
-                        "to do so, run `storctl {noun} set {} --{} {new}`",
-                        wanted.id(),
-                        name.replace('_', "-")
-                    ),
+                    _ if allowed.accepts(kind) => continue,
+                    _ => Allowed::remedy(kind),
                 };
                 refuse(
                     name,
@@ -167,8 +216,8 @@ impl Change<'_> {
     fn check_volume(
         &self,
         after: &Object,
-        result: &Objects,
-        usage: &Usage<'_>,
+        (result, usage): (&Objects, &Usage<'_>),
+        allowed: &Allowed,
         refuse: &mut dyn FnMut(&str, &str),
     ) {
         let (replicas, owner) = (after.number("replicas"), after.text("tenant"));
@@ -187,10 +236,12 @@ impl Change<'_> {
                     &format!("the new class has {of_class} replicas; raise or remove replicas"),
                 );
             }
-            if of_class < current.number("replicas") {
+            let kind = ConsequenceKind::LowersRedundancy;
+            if of_class < current.number("replicas") && !allowed.accepts(kind) {
+                let remedy = Allowed::remedy(kind);
                 refuse(
                     "class",
-                    "the new class has fewer replicas, which deletes data; use `storctl volume set --class`",
+                    &format!("the new class has fewer replicas, which deletes data; {remedy}"),
                 );
             }
             if let Some(field) = PLACEMENT.into_iter().find(|field| self.wanted.has(field)) {
@@ -243,18 +294,25 @@ impl Change<'_> {
     /// The lines of `storctl diff`.
     pub(super) fn describe(&self) -> String {
         let mark = if self.current.is_some() { '~' } else { '+' };
-        let mut text = format!("{mark} {}\n", self.wanted);
-        for Setting { name, ty, .. } in self.fields.iter().filter(|field| field.name != "name") {
-            let old = self
-                .current
-                .map(|current| format!("{} -> ", value::show(*ty, current.get(name))));
-            text.extend([format!(
-                "    {name}: {}{}\n",
-                old.unwrap_or_default(),
-                value::show(*ty, self.wanted.get(name))
-            )]);
-        }
-        text
+        format!("{mark} {}\n{}", self.wanted, self.describe_fields())
+    }
+
+    /// One indented line for each field.
+    pub(super) fn describe_fields(&self) -> String {
+        let line = |Setting { name, ty, .. }: &Setting| {
+            let new = value::show(*ty, self.wanted.get(name));
+            match self.current.map(|current| value::show(*ty, current.get(name))) {
+                Some(old) if old == new => format!("    {name}: {new}, with its present rules\n"),
+                Some(old) => format!("    {name}: {old} -> {new}\n"),
+                None => format!("    {name}: {new}\n"),
+            }
+        };
+        self.fields
+            .iter()
+            .copied()
+            .filter(|field| field.name != "name")
+            .map(line)
+            .collect()
     }
 
     pub(super) fn to_json(&self) -> Value {

@@ -1,4 +1,4 @@
-//! The API requests for a change. None of them deletes, forces or wipes.
+//! The API requests for a change. None of them deletes an object, forces or wipes.
 
 use serde_json::{Map, Value, json};
 use stor_api::calls::{Call, Method};
@@ -15,6 +15,8 @@ pub(super) struct Request {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) body: Value,
+    /// Its consequences depend on earlier changes, so it is planned again before it is sent.
+    pub(super) is_unplanned: bool,
 }
 
 impl Request {
@@ -36,12 +38,14 @@ pub(super) fn of(change: &Change<'_>, result: &Objects, secrets: Map<String, Val
         method: Method::PATCH,
         path: wanted.path(),
         body,
+        is_unplanned: false,
     };
     let post = |field, action: &str, body| Request {
         field,
         method: Method::POST,
         path: format!("{}/{action}", wanted.path()),
         body,
+        is_unplanned: false,
     };
     let body_of = |select: &dyn Fn(&Setting) -> bool| -> Map<String, Value> {
         let fields = wanted.kind.settings().iter().filter(|field| select(field));
@@ -71,6 +75,7 @@ pub(super) fn of(change: &Change<'_>, result: &Objects, secrets: Map<String, Val
             method: Method::POST,
             path: format!("/{}", wanted.kind.section()),
             body: body.into(),
+            is_unplanned: false,
         }),
         Some(_) if wanted.kind == Kind::Volume => {
             if change.has("checksums") {

@@ -31,6 +31,10 @@ fn objects(text: &str) -> Objects {
     loader.objects
 }
 
+fn plan_of<'a>(files: &'a Objects, cluster: &'a Objects) -> Plan<'a> {
+    Plan::new(files, cluster, &super::Allowed::default())
+}
+
 #[test]
 fn spellings_and_encodings_make_no_difference() {
     let current = objects(CLUSTER);
@@ -55,7 +59,7 @@ fn spellings_and_encodings_make_no_difference() {
     ] {
         let file = read(&bytes);
         assert_eq!(file.objects.len(), current.len(), "{:?}", file.errors);
-        let changes = Plan::new(&file.objects, &current).changes;
+        let changes = plan_of(&file.objects, &current).changes;
         assert!(changes.is_empty(), "{changes:?}");
     }
 }
@@ -92,7 +96,6 @@ fn errors_name_their_line() {
 fn destructive_and_impossible_changes_are_refused() {
     let current = objects(CLUSTER);
     for (old, new, expected) in [
-        ("2Gi", "1Gi", "f:7: volume v: lowering size"),
         ("replicas: 2", "replicas: 1", "lowering replicas"),
         ("replicas: 2", "class: one", "fewer replicas"),
         ("keep: 3", "keep_daily: 9", "lowering keep from 3 to 0"),
@@ -108,12 +111,22 @@ fn destructive_and_impossible_changes_are_refused() {
         ("tenant: t", "properties: {stor/schedule: s}", "not granted"),
     ] {
         let wanted = objects(&CLUSTER.replace(old, new));
-        let refusals = Plan::new(&wanted, &current).refusals;
+        let refusals = plan_of(&wanted, &current).refusals;
         assert!(
             refusals.len() == 1 && refusals[0].contains(expected),
             "{new}: {refusals:?}"
         );
     }
+    // A tenant may have grown its volume. Any other cannot shrink.
+    let smaller = CLUSTER.replace("2Gi", "1Gi");
+    let wanted = objects(&smaller);
+    let plan = plan_of(&wanted, &current);
+    assert!(
+        plan.changes.is_empty() && plan.refusals.is_empty() && plan.unmet[0].contains("larger than declared")
+    );
+    let [wanted, owned_by_none] =
+        [smaller.as_str(), CLUSTER].map(|text| objects(&text.replace(", tenant: t", "")));
+    assert!(plan_of(&wanted, &owned_by_none).refusals[0].contains("f:7: volume v: lowering size"));
 }
 
 #[test]
@@ -132,7 +145,7 @@ fn nothing_is_created_without_its_secret() {
             "needs credentials_file",
         ),
     ] {
-        let error = secrets::of(&Plan::new(&objects(text), &empty).changes[0]).unwrap_err();
+        let error = secrets::of(&plan_of(&objects(text), &empty).changes[0]).unwrap_err();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
 }
@@ -149,7 +162,7 @@ fn volumes_of_other_owners_are_neither_dumped_nor_changed() {
         let volume = cluster::convert(Kind::Volume, &item);
         let current = Objects::from([(volume.key(), volume)]);
         assert_eq!(cluster::dump(&current), "{}\n");
-        assert!(Plan::new(&wanted, &current).refusals[0].ends_with("remove it from the file"));
+        assert!(plan_of(&wanted, &current).refusals[0].ends_with("remove it from the file"));
     }
 }
 
@@ -159,7 +172,7 @@ fn a_minimum_goes_with_the_replicas_of_a_new_class() {
         "classes: [{name: c, replicas: 3}]\nvolumes: [{name: v, size: 2Gi, class: c, min_in_sync: 3}]",
     );
     let current = objects(CLUSTER);
-    let plan = Plan::new(&wanted, &current);
+    let plan = plan_of(&wanted, &current);
     let requests = requests::of(&plan.changes[1], &plan.result, Map::new());
     assert_eq!(requests[1].body, json!({"replicas": 3, "min_in_sync": 3}));
 }
@@ -179,7 +192,7 @@ fn field_schema(kind: Kind, field: &Setting) -> Value {
         Type::Flag | Type::Switch => json!({"enum": [true, false, "on", "off", "yes", "no"]}),
         Type::Count(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
         Type::Factor => json!({"type": "number", "minimum": 1, "maximum": 1000}),
-        Type::Size | Type::VolumeSize | Type::SectorSize | Type::Rate | Type::Millis => {
+        Type::Size | Type::VolumeSize | Type::SectorSize | Type::Rate | Type::Millis | Type::KeepDeleted => {
             json!({"type": ["string", "integer"]})
         }
         Type::Set => json!({"type": "array", "items": {"type": "string"}}),

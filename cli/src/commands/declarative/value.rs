@@ -25,9 +25,9 @@ pub(super) fn parse(ty: Type, content: &Content) -> anyhow::Result<Value> {
         (Type::Properties, Content::Map(entries)) => {
             let mut properties = BTreeMap::new();
             for (key, node) in entries.iter() {
-                let value = text(&node.content).unwrap_or_default();
+                let value = text(&node.content).unwrap_or_default().trim();
                 anyhow::ensure!(!value.is_empty(), "{key:.80} needs text as its value");
-                properties.insert(key.to_string(), value.to_owned());
+                properties.insert(key.trim().to_owned(), value.to_owned());
             }
             name::check_properties(&properties)?;
             Ok(json!(properties))
@@ -60,6 +60,7 @@ fn parse_text(ty: Type, text: &str) -> anyhow::Result<Value> {
         Type::SectorSize => size::parse_sector(text).map_err(invalid)?.into(),
         Type::Rate => size::parse_rate(text)?.into(),
         Type::Millis => duration::milliseconds(text)?.into(),
+        Type::KeepDeleted => duration::keep_deleted(text)?.into(),
         Type::Set => anyhow::bail!("expected a list, such as [a, b]"),
         Type::Properties => anyhow::bail!("expected a mapping, such as {{zone: a}}"),
     })
@@ -70,6 +71,7 @@ pub(super) fn show(ty: Type, value: &Value) -> String {
     match (ty, value) {
         (Type::Size | Type::VolumeSize | Type::Rate, _) => exact_size(value.as_u64().unwrap_or(0)),
         (Type::Millis, _) => format!("{value}ms"),
+        (Type::KeepDeleted, _) => duration::exact(value.as_u64().unwrap_or(0)),
         (Type::Switch, Value::String(text)) if !text.is_empty() => (text == "on").to_string(),
         (_, Value::String(text)) => quote(text),
         (_, Value::Array(items)) => {

@@ -79,21 +79,14 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     change.selector = parse::properties(args.selector)?;
     change.freeze = parse::toggle(args.freeze, args.no_freeze);
     change.group = parse::toggle(args.group, args.no_group);
-    if context.asks() {
-        let before = context.client.schedule(name).await?;
-        if keeps_less(&before, &change) {
-            let warning = format!(
-                "Schedule {name} will delete what the new rules do not keep (until now: {}).",
-                before.describe_retention()
-            );
-            let request = context.prepare(calls::change_schedule(name, &change)).await?;
-            let command = format!("storctl schedule set {name} …");
-            request.confirm_plan(&warning, &command).await?;
-        }
+    if context.asks() && keeps_less(&context.client.schedule(name).await?, &change) {
+        let request = context.prepare(calls::change_schedule(name, &change)).await?;
+        request.confirm(&format!("storctl schedule set {name} …")).await?;
     }
     send(context, name, &change).await
 }
 
+/// Whether a script needs `--yes`, as it has in every release.
 fn keeps_less(before: &Schedule, change: &ScheduleChange) -> bool {
     let rules = [
         (before.keep, change.keep),

@@ -172,14 +172,10 @@ async fn failure(context: &Context, name: &str, title: String) -> Failure {
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
     let request = context.prepare(calls::delete_target(name, force)).await?;
-    if context.asks() {
-        let volume = context.client.target(name).await?.volume;
-        let question = format!(
-            "Target {name} will be deleted, and its initiators lose the disk. Volume {volume} is kept."
-        );
-        let flag = if force { " --force" } else { "" };
-        context.confirm(&question, &format!("storctl target delete {name}{flag}"))?;
-    }
+    let flag = if force { " --force" } else { "" };
+    request
+        .confirm(&format!("storctl target delete {name}{flag}"))
+        .await?;
     request.send().await?;
     if context.no_wait {
         return context.out.done(

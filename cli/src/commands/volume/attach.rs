@@ -134,8 +134,10 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
         return cancel_detach(context, name, node).await;
     }
     let request = context.prepare(calls::detach(&name, &node, force)).await?;
-    if force && context.asks() {
-        confirm_fencing(context, &name, &node).await?;
+    if force && context.asks() && is_connected(context, &name, &node).await? {
+        request
+            .confirm(&format!("storctl volume detach {name} --node {node} --force"))
+            .await?;
     }
     request.send().await?;
     if context.no_wait {
@@ -182,34 +184,13 @@ async fn cancel_detach(context: &Context, name: String, node: String) -> Result<
     attach(context, args).await
 }
 
-/// Asks for confirmation before fencing a node that is online. An offline node needs no confirmation: it
+/// Whether the volume is attached on a node that is online. Only then does a script need `--yes`: an offline node
 /// cannot release the volume, which is the intended use of `--force`.
-async fn confirm_fencing(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
-    let volume = context.client.volume(name).await?;
-    let found = volume.attachments.iter().find(|a| a.node == node);
-    match found.filter(|a| a.state != AttachmentState::Unknown) {
-        Some(attachment) => context.confirm(
-            &fencing_warning(attachment),
-            &format!("storctl volume detach {name} --node {node} --force"),
-        ),
-        None => Ok(()),
-    }
-}
-
-/// Describes the effect of `--force` on the node where the volume is attached.
-pub(super) fn fencing_warning(attachment: &Attachment) -> String {
-    let Attachment {
-        volume, node, device, ..
-    } = attachment;
-    let device = if device.is_empty() {
-        String::new()
-    } else {
-        format!(" as {device}")
-    };
-    format!(
-        "Volume {volume} is attached on node {node}{device}. The node will be fenced: applications that \
-         use the volume get I/O errors, and data that a mounted file system has not written yet is lost."
-    )
+async fn is_connected(context: &Context, name: &str, node: &str) -> Result<bool, Failure> {
+    let attachments = context.client.volume(name).await?.attachments;
+    Ok(attachments
+        .iter()
+        .any(|one| one.node == node && one.state != AttachmentState::Unknown))
 }
 
 async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {

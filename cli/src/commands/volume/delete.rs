@@ -4,7 +4,6 @@ use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{Tombstone, TombstoneState, Volume};
 use stor_api::{calls, size};
 
-use super::attach::fencing_warning;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
@@ -31,16 +30,20 @@ pub(super) async fn delete(
     let request = context.prepare(call).await?;
     // Fetch the volume first: its id distinguishes its tombstones from those of earlier volumes with the same
     // name.
-    let volume = if force || context.asks() {
+    let forced = if force {
         Some(context.client.volume(name).await?)
     } else {
         None
     };
-    if let Some(volume) = volume.as_ref().filter(|_| context.asks()) {
-        confirm_deletion(context, volume, force, to_delete.len())?;
-    }
+    let flags = [(!to_delete.is_empty(), " --snapshots"), (force, " --force")];
+    let flags = flags
+        .map(|(is_set, flag)| if is_set { flag } else { "" })
+        .concat();
+    request
+        .confirm(&format!("storctl volume delete {name}{flags}"))
+        .await?;
     request.send().await?;
-    if let Some(volume) = volume.filter(|_| force) {
+    if let Some(volume) = forced {
         return finish_forced_delete(context, &volume).await;
     }
     if context.no_wait {
@@ -62,9 +65,9 @@ pub(super) async fn delete(
 /// Marks a volume for deferred deletion: it is deleted together with its last snapshot.
 pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(), Failure> {
     let request = context.prepare(calls::retire_volume(name)).await?;
-    if context.asks() {
-        confirm_deletion(context, &context.client.volume(name).await?, false, 0)?;
-    }
+    request
+        .confirm(&format!("storctl volume delete {name} --keep-snapshots"))
+        .await?;
     request.send().await?;
     context.out.done(
         &Done::new("volume", name, "deleting"),
@@ -86,37 +89,9 @@ async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<Name>, Failur
     Ok(names.collect())
 }
 
-fn confirm_deletion(
-    context: &Context,
-    volume: &Volume,
-    force: bool,
-    snapshots: usize,
-) -> Result<(), Failure> {
-    let name = &volume.name;
-    let size = size::format(volume.size_bytes);
-    let mut question = format!(
-        "Volume {name} ({size}) and its {} replicas will be deleted.",
-        volume.replicas.len()
-    );
-    if snapshots > 0 {
-        question = format!("{question} Its {snapshots} snapshots will also be deleted.");
-    }
-    if force {
-        for attachment in &volume.attachments {
-            question = format!("{question} {}", fencing_warning(attachment));
-        }
-    }
-    let force = if force { " --force" } else { "" };
-    let snapshots = if snapshots > 0 { " --snapshots" } else { "" };
-    context.confirm(
-        &question,
-        &format!("storctl volume delete {name}{snapshots}{force}"),
-    )
-}
-
 /// Finishes a forced deletion, after the volume has been removed from the catalogue. Waits for the online
 /// nodes to remove their replicas, and lists the replicas that remain.
-async fn finish_forced_delete(context: &Context, volume: &Volume) -> Result<(), Failure> {
+pub(super) async fn finish_forced_delete(context: &Context, volume: &Volume) -> Result<(), Failure> {
     let name = &volume.name;
     let remaining = if context.no_wait {
         remaining_tombstones(context, volume).await?

@@ -22,6 +22,9 @@ pub(crate) struct ListArgs {
     /// Show only volumes that have no backup, or whose last one has older data than this, such as 24h
     #[arg(long, value_name = "AGE", value_parser = parse::age)]
     no_backup_within: Option<Duration>,
+    /// Show the volumes in the trash instead
+    #[arg(long, conflicts_with_all = ["node", "no_backup_within"])]
+    deleted: bool,
 }
 
 pub(super) async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
@@ -37,6 +40,9 @@ pub(super) async fn list(context: &Context, args: ListArgs) -> Result<(), Failur
         tenant: args.tenant,
         volume: None,
     };
+    if args.deleted {
+        return super::trash::list(context, &filter).await;
+    }
     let (volumes, empty_message) = match args.no_backup_within {
         Some(age) => (
             client.volumes_without_backup(&filter, age).await?,

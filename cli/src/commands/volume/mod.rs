@@ -3,6 +3,7 @@
 use attach::{AttachArgs, DetachArgs};
 use clap::Subcommand;
 use create::CreateArgs;
+use stor_api::calls;
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::VolumeDetails;
 
@@ -27,6 +28,7 @@ mod resize;
 mod scrub;
 mod set;
 mod transfer;
+mod trash;
 mod unclaimed;
 
 /// Subcommands of `storctl volume`.
@@ -53,7 +55,7 @@ pub(crate) enum VolumeVerb {
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Delete a volume and its data
+    /// Delete a volume and its data, or move it to the trash if its class says so
     Delete {
         /// Volume names
         #[arg(required = true, value_name = "NAME", add = completion::volumes(), value_parser = parse::existing)]
@@ -69,6 +71,19 @@ pub(crate) enum VolumeVerb {
         /// Keep the snapshots. The volume can no longer be attached and is deleted with its last snapshot
         #[arg(long, conflicts_with_all = ["force", "snapshots"])]
         keep_snapshots: bool,
+    },
+    /// Take a volume and its snapshots out of the trash; for a Kubernetes claim, print its manifests
+    Undelete(trash::UndeleteArgs),
+    /// Delete a volume in the trash and its snapshots for good
+    Purge(trash::PurgeArgs),
+    /// Rename a detached volume; its snapshots, schedules and backups follow it
+    Rename {
+        /// Volume name
+        #[arg(value_name = "OLD", add = completion::volumes(), value_parser = parse::existing)]
+        name: String,
+        /// New name
+        #[arg(value_parser = parse::volume_name)]
+        new: String,
     },
     /// Increase the size of a volume; the volume may be in use
     Resize {
@@ -116,6 +131,16 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             ..
         } => resize::resize(context, &name, size).await,
         VolumeVerb::Resize { name, size: None, .. } => resize::cancel(context, &name).await,
+        VolumeVerb::Undelete(args) => trash::undelete(context, args).await,
+        VolumeVerb::Purge(args) => trash::purge(context, args).await,
+        VolumeVerb::Rename { name, new } => {
+            // The controller takes a volume that had this name last for a repeated request.
+            client.volume(&name).await?;
+            let volume = context.send(calls::rename_volume(&name, &new)).await?;
+            context
+                .out
+                .object(&volume, |_| format!("volume {name} renamed to {new}\n"))
+        }
         VolumeVerb::Set(args) => set::set(context, args).await,
         VolumeVerb::Rekey(args) => rekey::rekey(context, args).await,
         VolumeVerb::Unclaimed(args) => unclaimed::unclaimed(context, args).await,

@@ -178,6 +178,9 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
         .optional("Class", volume.class.as_deref().unwrap_or_default())
+        .optional("Differs from class in", &volume.outdated_rules.join(", "))
+        .optional("Exported by target", volume.target.as_deref().unwrap_or_default())
+        .optional("Former names", &volume.former_names.join(" "))
         .optional(
             "Locality",
             &volume

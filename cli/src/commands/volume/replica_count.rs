@@ -1,32 +1,33 @@
 //! `storctl volume set --replicas`: changes the replica count and waits for the replicas.
 
 use stor_api::calls;
-use stor_api::objects::{ReplicaCountChange, Volume};
+use stor_api::objects::{PlanDetails, ReplicaCountChange, Volume};
 
 use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::wait::{self, PollResult};
 
-/// Applies the change.
-pub(super) async fn set(context: &Context, name: &str, change: &ReplicaCountChange) -> Result<(), Failure> {
+/// Applies the change. `plan` is that of the whole command.
+pub(super) async fn set(
+    context: &Context,
+    name: &str,
+    change: &ReplicaCountChange,
+    plan: &PlanDetails,
+) -> Result<(), Failure> {
     let client = &context.client;
-    let request = context.prepare(calls::set_replica_count(name, change)).await?;
-    let plan = request.plan().await?;
     let before = client.volume(name).await?;
     let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
-    if staying > usize::from(change.replicas) {
-        let question = format!(
-            "Volume {name} will keep only {} of its {staying} replicas.",
-            change.replicas
-        );
-        context.confirm(
-            &question,
+    // A script needs `--yes` for this, as it has in every release.
+    if staying > usize::from(change.replicas) && !context.dry_run {
+        context.confirm_risks(
+            plan,
             &format!("storctl volume set {name} --replicas {}", change.replicas),
         )?;
     }
-    context.out.announce(&plan);
-    request.send().await?;
+    context.accept(plan)?;
+    context.out.announce(plan);
+    client.send(calls::set_replica_count(name, change)).await?;
     if context.no_wait {
         return Ok(());
     }

@@ -71,17 +71,13 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
         calls::scrub(name, &spec).returning()
     };
     let request = context.prepare(call).await?;
-    if args.accept && context.asks() {
-        let known = client.volume_details(name).await?.checksums.lost_offsets.len();
-        let question =
-            format!("Reads of all lost sectors of volume {name} ({known} known) will return wrong data.");
+    if args.accept {
         let prefer = spec
             .prefer
             .map_or_else(String::new, |node| format!(" --prefer {node}"));
-        context.confirm(
-            &question,
-            &format!("storctl volume scrub {name} --accept{prefer}"),
-        )?;
+        request
+            .confirm(&format!("storctl volume scrub {name} --accept{prefer}"))
+            .await?;
     }
     let started = request.send().await?;
     if !args.wait || context.no_wait {

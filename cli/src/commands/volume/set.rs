@@ -2,16 +2,17 @@
 
 use clap::{ArgGroup, Args};
 use stor_api::client::{Client, Error};
-use stor_api::objects::{ChecksumState, Checksums, Limits, ReplicaCountChange, VolumeChange, VolumeDetails};
+use stor_api::objects::{
+    ChecksumState, Checksums, Limits, PlanDetails, ReplicaCountChange, VolumeChange, VolumeDetails,
+};
 use stor_api::{calls, size};
 
 use super::render::volume_and_replicas;
 use super::replica_count;
-use crate::ceiling::{MIN_PLAUSIBLE_BANDWIDTH, limits};
+use crate::ceiling::limits;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::note;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
@@ -33,8 +34,8 @@ pub(crate) struct SetArgs {
     #[arg(long, group = "change", value_name = "N")]
     iops: Option<u64>,
     /// Maximum bytes read and written per second, such as 200Mi; 0 means no limit
-    #[arg(long, group = "change", value_name = "BYTES", value_parser = bandwidth)]
-    bandwidth: Option<Bandwidth>,
+    #[arg(long, group = "change", value_name = "BYTES", value_parser = size::parse_rate)]
+    bandwidth: Option<u64>,
     /// Set a property (label); `KEY=` removes it; repeatable
     #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = parse::property)]
     property: Vec<parse::PropertyList>,
@@ -59,32 +60,9 @@ pub(crate) struct SetArgs {
     force: bool,
 }
 
-/// The value of `--bandwidth`.
-#[derive(Clone, Debug)]
-struct Bandwidth {
-    bytes: u64,
-    /// Set if the limit is implausibly low.
-    warning: Option<String>,
-}
-
-fn bandwidth(text: &str) -> Result<Bandwidth, size::SizeError> {
-    let (text, bytes) = (text.trim(), size::parse_rate(text)?);
-    let number = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let warning = (1..MIN_PLAUSIBLE_BANDWIDTH).contains(&bytes).then(|| {
-        format!(
-            "warning: --bandwidth {text} is only {} per second; for {number} MiB per second, use --bandwidth {number}Mi",
-            size::format(bytes)
-        )
-    });
-    Ok(Bandwidth { bytes, warning })
-}
-
 pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
     let client = &context.client;
     let mut changes = Vec::new();
-    if let Some(warning) = args.bandwidth.as_ref().and_then(|limit| limit.warning.as_ref()) {
-        note(warning);
-    }
     if let (Some(min_in_sync), None) = (args.min_in_sync, args.replicas) {
         changes.push(VolumeChange {
             min_in_sync: Some(min_in_sync),
@@ -95,10 +73,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         let current = client.volume(&args.name).await?.limits;
         let limits = Limits {
             iops: args.iops.or(current.iops),
-            bytes_per_second: args
-                .bandwidth
-                .map(|limit| limit.bytes)
-                .or(current.bytes_per_second),
+            bytes_per_second: args.bandwidth.or(current.bytes_per_second),
         };
         changes.push(VolumeChange {
             limits: Some(limits),
@@ -130,29 +105,33 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     let protection = protected.map(|protected| calls::set_protected(name, protected));
     let switches: Vec<_> = checksums.into_iter().chain(protection).collect();
     // Each change is a request of its own. None may be sent if a later one will be refused.
-    if context.dry_run || changes.len() + count.iter().len() + switches.len() > 1 {
-        let mut steps = Vec::new();
-        if let Some(count) = &count {
-            let dry_run = calls::set_replica_count(name, count).dry_run();
-            steps.extend(client.send(dry_run).await?.steps);
+    if let ([change], None, []) = (changes.as_slice(), &count, switches.as_slice()) {
+        context.send(calls::change_volume(name, change)).await?;
+    } else if changes.is_empty() && count.is_none() {
+        context.send_all(switches).await?;
+    } else {
+        let counts = count
+            .iter()
+            .map(|count| calls::set_replica_count(name, count).dry_run());
+        let mut plan = context.plan_of(counts.collect()).await?;
+        for change in &changes {
+            plan.append(plan_change(client, name, change, args.min_in_sync).await?);
+        }
+        plan.append(
+            context
+                .plan_of(switches.iter().map(|call| call.clone().dry_run()).collect())
+                .await?,
+        );
+        match &count {
+            Some(count) => replica_count::set(context, name, count, &plan).await?,
+            None => context.accept(&plan)?,
         }
         for change in &changes {
-            steps.extend(plan_change(client, name, change, args.min_in_sync).await?);
+            client.send(calls::change_volume(name, change)).await?;
         }
-        for call in &switches {
-            steps.extend(client.send(call.clone().dry_run()).await?.steps);
+        for call in switches {
+            client.send(call).await?;
         }
-        context.preview_steps(steps)?;
-    }
-    // First, because it may ask for confirmation.
-    if let Some(count) = &count {
-        replica_count::set(context, name, count).await?;
-    }
-    for change in &changes {
-        context.send(calls::change_volume(name, change)).await?;
-    }
-    for call in switches {
-        context.send(call).await?;
     }
     let volume = if args.wait && !context.no_wait {
         wait_until_converted(context, name).await?
@@ -181,14 +160,14 @@ async fn wait_until_converted(context: &Context, name: &str) -> Result<VolumeDet
     .await
 }
 
-/// The dry-run steps of one change. `min_in_sync` is the minimum that the same command sets before it.
+/// The plan of one change. `min_in_sync` is the minimum that the same command sets before it.
 async fn plan_change(
     client: &Client,
     name: &str,
     change: &VolumeChange,
     min_in_sync: Option<u8>,
-) -> Result<Vec<String>, Failure> {
-    let plan = client.send(calls::change_volume(name, change).dry_run()).await;
+) -> Result<PlanDetails, Failure> {
+    let plan = client.send(calls::change_volume(name, change).plan()).await;
     if let Some((class, min)) = change.class.as_ref().zip(min_in_sync) {
         let replicas = client.class(class).await?.spec.replicas;
         if min > replicas {
@@ -200,10 +179,19 @@ async fn plan_change(
         }
         // The controller's last check compares the class with the present minimum.
         if matches!(&plan, Err(Error::Invalid(problem)) if problem.code() == "invalid") {
-            return Ok(vec![format!("change volume {name} to class {class}")]);
+            let mut plan =
+                PlanDetails::new(vec![format!("change volume {name} to class {class}")], Vec::new());
+            // The same count with that minimum has the same consequences.
+            let mut count = ReplicaCountChange::new(replicas);
+            count.min_in_sync = Some(min);
+            plan.consequences = client
+                .send(calls::set_replica_count(name, &count).plan())
+                .await?
+                .consequences;
+            return Ok(plan);
         }
     }
-    Ok(plan?.steps)
+    Ok(plan?)
 }
 
 fn render_settings(volume: &VolumeDetails) -> String {
@@ -242,13 +230,5 @@ mod tests {
         assert_eq!(parse(&[]), Err(2));
         assert_eq!(parse(&["--replicas=3", "--class=gold"]), Err(2));
         assert_eq!(parse(&["--replicas=3", "--min-in-sync=3"]), Ok(()));
-    }
-
-    #[test]
-    fn low_bandwidth_warns_about_the_unit() {
-        let warning = |text| bandwidth(text).unwrap().warning;
-        assert!(warning("200").unwrap().ends_with("--bandwidth 200Mi"));
-        assert!(warning("50Ki/s").unwrap().ends_with("--bandwidth 50Mi"));
-        assert_eq!(["0", "64Ki", "200Mi"].map(warning), [None, None, None]);
     }
 }

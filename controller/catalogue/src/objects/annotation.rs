@@ -5,10 +5,13 @@
 
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
+use stor_api::objects::is_linstor_definition;
+use stor_replication::ids::VolumeId;
 
 use crate::context::{Apply, ApplyResult, expect_revision};
-use crate::db::{Json, Loading, from_columns, query, statements, words};
+use crate::db::{Json, Loading, from_columns, from_json, query, statements, words};
 use crate::feature_version::ANNOTATIONS;
+use crate::objects::volume::Volume;
 use crate::outcome::{Kind, Object, Outcome};
 
 /// A page ends with the annotation that reaches this size.
@@ -41,6 +44,13 @@ statements! {
         keep = excluded.keep, created = excluded.created, revision = excluded.revision, bytes = excluded.bytes, \
         value = excluded.value";
     DELETE_ANNOTATION = "DELETE FROM annotations WHERE kind = ? AND name = ?";
+    /// Moves the annotations of the volume named `?2` and of its snapshots to the kind `?1`. Unless `?3` is set, those
+    /// that outlive their object stay. `A` is the character after `@`.
+    STASH = "UPDATE annotations SET kind = ?1, name = substr(name, length(?2) + 1) WHERE (?3 OR keep = 0) \
+        AND (kind = 'volume' AND name = ?2 OR kind = 'snapshot' AND name > ?2 || '@' AND name < ?2 || 'A')";
+    UNSTASH = "UPDATE OR IGNORE annotations SET kind = iif(name = '', 'volume', 'snapshot'), name = ?2 || name \
+        WHERE kind = ?1";
+    DROP_STASH = "DELETE FROM annotations WHERE kind = ?";
     VOLUME_TENANT = "SELECT tenant FROM volumes WHERE name = ?";
     SNAPSHOT_TENANT = "SELECT tenant FROM snapshots WHERE volume_name = ? AND name = ? ORDER BY queued DESC LIMIT 1";
 }
@@ -114,6 +124,18 @@ pub struct Annotation {
 }
 
 from_columns! { Annotation: name, tenant, keep, created, revision, bytes, value }
+
+impl Annotation {
+    /// Whether LINSTOR's clients know the annotated volume.
+    pub fn is_linstor_definition(&self) -> bool {
+        from_json(&self.value).is_some_and(|value| is_linstor_definition(&value))
+    }
+}
+
+/// The kind under which a volume's annotations are stashed. A trigger deletes them with the volume.
+fn stash_of(volume: VolumeId) -> String {
+    format!("trash/{volume}")
+}
 
 /// The owner of an object: a tenant, or `None` for the cluster.
 type Owner = Option<String>;
@@ -251,6 +273,54 @@ impl Apply<'_> {
             self.run(DELETE_ANNOTATION, (kind.word(), volume)).await?;
         }
         Ok(())
+    }
+
+    /// Takes the annotations of a volume and its snapshots away from its name. No list shows them afterwards.
+    pub(crate) async fn stash_annotations(&mut self, volume: &Volume, with_kept: bool) -> ApplyResult<()> {
+        self.run(STASH, (stash_of(volume.row.volume), &volume.name, with_kept))
+            .await
+    }
+
+    /// Gives the stashed annotations of a volume to `name`.
+    pub(crate) async fn unstash_annotations(&mut self, volume: VolumeId, name: &str) -> ApplyResult<()> {
+        self.run(UNSTASH, (stash_of(volume), name)).await?;
+        self.run(DROP_STASH, stash_of(volume)).await
+    }
+
+    async fn stashed(&mut self, volume: VolumeId) -> ApplyResult<Option<Annotation>> {
+        Ok(query(ANNOTATION, (stash_of(volume), "", None::<&str>))
+            .optional(self.conn)
+            .await?)
+    }
+
+    /// Deletes the stashed annotations of a volume if they are LINSTOR's.
+    pub(crate) async fn drop_stashed_definition(&mut self, volume: VolumeId) -> ApplyResult<()> {
+        if self
+            .stashed(volume)
+            .await?
+            .is_some_and(|one| one.is_linstor_definition())
+        {
+            self.run(DROP_STASH, stash_of(volume)).await?;
+        }
+        Ok(())
+    }
+
+    /// Rejects `name` for a volume from the trash if it has an annotation, unless the volume has left it there.
+    pub(crate) async fn require_room_for_annotation(
+        &mut self,
+        volume: &Volume,
+        name: &str,
+    ) -> ApplyResult<()> {
+        let Some(present) = annotation(self.conn, AnnotationKind::Volume, name, None).await? else {
+            return Ok(());
+        };
+        let is_left = present.keep
+            && present.tenant == volume.spec.tenant
+            && volume.trash.as_ref().is_some_and(|trash| trash.name == name);
+        if is_left && self.stashed(volume.row.volume).await?.is_none() {
+            return Ok(());
+        }
+        Err(Object::new(Kind::Volume, name).exists("the name is already in use"))
     }
 
     /// Returns the owner of the volume that an annotation refers to, if the volume exists. A snapshot that has

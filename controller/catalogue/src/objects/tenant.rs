@@ -225,7 +225,8 @@ impl Apply<'_> {
             (found.nodes, "node"),
         ];
         if let Some((number, noun)) = usage.into_iter().find(|(number, _)| *number > 0) {
-            return Err(object.in_use(format!("it has {}", count(number, noun))));
+            let trash = self.mention_trash(name).await?;
+            return Err(object.in_use(format!("it has {}{trash}", count(number, noun))));
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -262,7 +263,7 @@ impl Apply<'_> {
         let found = self.require_tenant(name).await?;
         let object = Object::new(Kind::Tenant, name);
         if let Some(reason) = found.quota_violation(volumes, bytes) {
-            return Err(object.over_quota(reason));
+            return Err(object.over_quota(reason + &self.mention_trash(name).await?));
         }
         let pools = &found.spec.pools;
         let foreign = placements

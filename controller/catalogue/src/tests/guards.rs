@@ -99,6 +99,9 @@ fn commands(revision: u64) -> Vec<(&'static str, Action)> {
         ("delete by force", stored("delete-volume", json!({"force": {"expect": 1, "allocated": []}}))),
         ("delete with snapshots", stored("delete-volume-and-snapshots", json!({"absent": false}))),
         ("delete later", stored("retire-volume", json!({}))),
+        ("move to the trash", stored("trash-volume", json!({"keep_seconds": 1, "snapshots": "delete"}))),
+        ("undelete", stored("undelete-volume", json!({"from": "v1", "to": "v2"}))),
+        ("rename", stored("rename-volume", json!({"from": "v1", "to": "v2"}))),
     ]
 }
 

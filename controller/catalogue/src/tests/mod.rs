@@ -51,6 +51,7 @@ mod snapshot_replicas;
 mod snapshots;
 mod source_networks;
 mod targets;
+mod trash;
 mod view;
 mod volume_settings;
 
@@ -188,6 +189,7 @@ async fn replaying_the_log_produces_the_same_database() {
         sector_size: None,
         timeouts: ClassTimeouts::default(),
         locality: false,
+        keep_deleted: None,
         checksums: None,
     }))
     .await

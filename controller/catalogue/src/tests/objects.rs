@@ -143,6 +143,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
             sector_size: None,
             timeouts: ClassTimeouts::default(),
             locality: false,
+            keep_deleted: None,
             checksums: None,
         })
     };

@@ -42,6 +42,7 @@ fn gold(replicas: u8, scrub_days: Option<u16>) -> StoredClassSpec {
         sector_size: None,
         timeouts: ClassTimeouts::default(),
         locality: false,
+        keep_deleted: None,
         checksums: None,
     }
 }

@@ -99,6 +99,8 @@ pub struct Cluster {
     pub(crate) leases: leases::Leases,
     pub(crate) removals: removals::Removals,
     pub(crate) user_detaches: user_detaches::UserDetaches,
+    /// When the last lookup for a plan has failed in each remote.
+    pub(crate) unreachable_remotes: Mutex<BTreeMap<String, Instant>>,
     io_history: Mutex<IoHistory>,
     webhook_deliveries: Mutex<BTreeMap<String, WebhookDelivery>>,
     volume_index: triage::SharedIndex,
@@ -200,6 +202,7 @@ impl Cluster {
             leases: leases::Leases::default(),
             removals: removals::Removals::default(),
             user_detaches: user_detaches::UserDetaches::default(),
+            unreachable_remotes: Mutex::default(),
             io_history: Mutex::default(),
             webhook_deliveries: Mutex::default(),
             volume_index: triage::SharedIndex::default(),

@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lookup::require_volume;
 use super::{
-    AttachObstacle, Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, plan,
-    transport,
+    AttachObstacle, Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences,
+    plan, transport,
 };
 use crate::cluster::{Context, ReadView};
 
@@ -75,11 +75,14 @@ pub fn attach<'a>(
             }
             if options.dry_run {
                 let steps = attach_steps(&row, &attach);
-                return match view.check(&Action::Attach(attach)).await? {
-                    Ok(Outcome::Unchanged) => Ok(Done::Planned(plan(Vec::new()))),
-                    Ok(_) => Ok(Done::Planned(plan(steps))),
-                    Err(rejected) => Err(explain(rejected, &row, spec)),
-                };
+                let action = Action::Attach(attach);
+                let outcome = view
+                    .check(&action)
+                    .await?
+                    .map_err(|rejected| explain(rejected, &row, spec))?;
+                return Ok(Done::Planned(
+                    consequences::complete(&mut view, (&action, &outcome), plan(steps)).await?,
+                ));
             }
             drop(view);
             match ctx.propose(Action::Attach(attach)).await? {
@@ -109,7 +112,13 @@ pub fn detach<'a>(ctx: &'a Context, name: &'a str, node: &'a str, options: Optio
             };
             if options.dry_run {
                 view.check(&action).await??;
-                return Ok(Done::Planned(plan(vec![detach_step(&row, node, options.force)])));
+                let (change, plan) = (
+                    (&action, &Outcome::Changed),
+                    plan(vec![detach_step(&row, node, options.force)]),
+                );
+                return Ok(Done::Planned(
+                    consequences::complete(&mut view, change, plan).await?,
+                ));
             }
             drop(view);
             match ctx.propose(action).await? {

@@ -1,14 +1,17 @@
 //! Finds backups in a remote, and queues the jobs that create, restore, verify and delete them.
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use stor_api::name;
-use stor_api::objects::{BackupJobKind, BackupSpec, CATALOGUE_VOLUME, Plan, RestoreSpec};
+use stor_api::objects::{
+    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, ConsequenceKind, PlanDetails, RestoreSpec,
+};
 use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
 use stor_catalogue::backup::{self, BackupRestore, Job, NewJob};
 use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::remote::StoredRemoteSpec;
 use stor_catalogue::snapshot::{self, NewSnapshot};
-use stor_catalogue::volume::{self, NewVolume};
+use stor_catalogue::volume::{self, NewVolume, Volume};
 use stor_catalogue::{Action, Outcome, Rejected, class, tenant};
 use stor_decisions::drbd_device;
 use stor_replication::ids::SnapshotId;
@@ -38,7 +41,7 @@ pub struct Address<'a> {
 #[derive(Debug)]
 pub enum Queued {
     /// A dry run: what the job would do.
-    Planned(Plan),
+    Planned(PlanDetails),
     /// The job, which is new unless the outcome is `Unchanged`.
     Job(Box<Job>, Outcome),
 }
@@ -69,8 +72,57 @@ pub fn list<'a>(ctx: &'a Context, remote: &'a str, mut query: Query) -> BoxFutur
                 .map_err(OperationError::invalid)?;
         }
         query.limit = query.limit.min(MAX_PAGE);
-        remote_request::list(ctx, &remote.spec, query).await
+        match renamed_volume(ctx, query.volume.as_deref()).await? {
+            Some(volume) => list_under_all_names(ctx, &remote.spec, &volume, query).await,
+            None => remote_request::list(ctx, &remote.spec, query).await,
+        }
     })
+}
+
+/// The volume with this ID, or the one of this name if it had others before.
+async fn renamed_volume(ctx: &Context, key: Option<&str>) -> Result<Option<Volume>> {
+    let Some(key) = key else { return Ok(None) };
+    let mut view = ctx.read_view().await?;
+    let found = match volume::volume_named(view.rows(), key).await? {
+        Some(named) => Some(named).filter(|one| !one.former_names.is_empty()),
+        None => volume::volumes(view.rows(), &[key.to_owned()]).await?.pop(),
+    };
+    Ok(found.filter(|one| view.may_see(one.spec.tenant.as_ref())))
+}
+
+/// Lists the backups under the name in the query, and the volume's own under all its names. A page may be short,
+/// because other volumes may have had those names too.
+async fn list_under_all_names(
+    ctx: &Context,
+    remote: &StoredRemoteSpec,
+    volume: &Volume,
+    query: Query,
+) -> Result<Listing> {
+    let last = volume.trash.as_ref().map_or(&volume.name, |trash| &trash.name);
+    let mut names: Vec<&String> = volume.former_names.iter().chain([last]).collect();
+    // The order of the keys in the remote, which the position of a page follows.
+    names.sort_by_cached_key(|name| format!("{name}/"));
+    let under = |name: &&String| Query {
+        volume: Some((*name).clone()),
+        ..query.clone()
+    };
+    let requests: Vec<_> = names
+        .iter()
+        .map(|name| remote_request::list(ctx, remote, under(name)))
+        .collect();
+    let is_own = |entry: &Entry| {
+        let has_id = |record: &Record| record.description.volume_id == volume.row.volume.0;
+        Some(&entry.backup.volume) == query.volume.as_ref() || entry.record.as_ref().is_ok_and(has_id)
+    };
+    let mut all = Listing::default();
+    for listing in try_join_all(requests).await? {
+        all.entries.extend(listing.entries.into_iter().filter(is_own));
+        all.next = listing.next;
+        if all.next.is_some() {
+            break;
+        }
+    }
+    Ok(all)
 }
 
 async fn matching(ctx: &Context, address: Address<'_>) -> Result<Vec<Entry>> {
@@ -89,6 +141,23 @@ pub fn find<'a>(ctx: &'a Context, address: Address<'a>) -> BoxFuture<'a, Result<
     Box::pin(async move {
         let label = format!("{}@{}", address.volume, address.name);
         let mut entries = matching(ctx, address).await?;
+        let is_literal = |entry: &Entry| entry.backup.volume == address.volume;
+        let owner = |entry: &Entry| {
+            entry
+                .record
+                .as_ref()
+                .ok()
+                .map(|record| record.description.volume_id)
+        };
+        if let Some(literal) = entries.iter().find(|entry| is_literal(entry)).map(owner) {
+            if let Some(own) = entries
+                .iter()
+                .find(|entry| !is_literal(entry) && owner(entry) != literal)
+            {
+                return Err(ambiguous_name(address, owner(own), literal));
+            }
+            entries.retain(is_literal);
+        }
         if entries.iter().any(|entry| entry.backup.tenant.is_none()) {
             entries.retain(|entry| entry.backup.tenant.is_none());
         }
@@ -107,6 +176,21 @@ pub fn find<'a>(ctx: &'a Context, address: Address<'a>) -> BoxFuture<'a, Result<
             .pop()
             .ok_or_else(|| OperationError::not_found(Kind::Backup, &label))
     })
+}
+
+/// The refusal of a name that a renamed volume has taken over from the volume `earlier`, if both have such a backup.
+fn ambiguous_name(address: Address<'_>, own: Option<Uuid>, earlier: Option<Uuid>) -> OperationError {
+    let Address { volume, name, .. } = address;
+    let (own, earlier) = (own.unwrap_or_default(), earlier.unwrap_or_default());
+    OperationError::Conflict(Explanation::boxed(
+        format!("two backups are known as {volume}@{name}"),
+        format!(
+            "One is of the present volume {volume}, from before its rename. The other is of an earlier volume of that name."
+        ),
+        format!(
+            "use {own}@{name} for the first, or {earlier}@{name} for the second; if that volume is gone, rename {volume}"
+        ),
+    ))
 }
 
 async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
@@ -213,21 +297,27 @@ pub fn create<'a>(
             let difference = "it was made from another snapshot".to_owned();
             return Err(Rejected::Exists { object, difference }.into());
         }
+        let exists = existing.is_some() && entries.iter().any(|entry| entry.backup == backup);
         let step = match existing {
-            Some(_) if entries.iter().any(|entry| entry.backup == backup) => {
-                format!("copy nothing, because backup {backup} exists in remote {remote}")
-            }
+            Some(_) if exists => format!("copy nothing, because backup {backup} exists in remote {remote}"),
             Some(_) => format!("back up snapshot {backup} to remote {remote}"),
             None => format!("take snapshot {backup} and back it up to remote {remote}"),
         };
-        queue(
+        let mut queued = queue(
             ctx,
             action,
             (remote, BackupJobKind::Backup, &backup),
             step,
             options,
         )
-        .await
+        .await?;
+        if let (Queued::Planned(plan), true) = (&mut queued, exists) {
+            let message =
+                format!("The backup {backup} already exists in remote {remote}. Nothing is copied.");
+            plan.consequences
+                .push(ConsequenceKind::AlreadyExists.because(message));
+        }
+        Ok(queued)
     })
 }
 
@@ -318,7 +408,8 @@ pub fn restore<'a>(
         match place_for(ctx, (address.remote, &record), spec, &action, options).await? {
             Done::Planned(mut plan) => {
                 if !plan.steps.is_empty() {
-                    plan.steps
+                    plan.plan
+                        .steps
                         .push(format!("fill the replicas from backup {}", source.backup));
                 }
                 Ok(Queued::Planned(plan))

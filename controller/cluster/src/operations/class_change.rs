@@ -12,7 +12,9 @@ use super::replica_count::chosen_min_in_sync;
 use super::replica_steps::{action_for, check_steps, describe_steps, propose_all};
 use super::replicas::guard;
 use super::volume_create::min_in_sync;
-use super::{Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan};
+use super::{
+    Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, consequences, contended, plan,
+};
 use crate::cluster::Context;
 
 pub(super) async fn change_class(
@@ -81,7 +83,11 @@ pub(super) async fn change_class(
             view.check(&change).await??;
             let mut lines = vec![format!("change volume {name} to class {class}")];
             lines.extend(describe_steps(&volume, &steps));
-            return Ok(Done::Planned(plan(lines)));
+            // The rules may be recorded already, while their steps remain.
+            let change = (&change, &Outcome::Changed);
+            return Ok(Done::Planned(
+                consequences::complete(&mut view, change, plan(lines)).await?,
+            ));
         }
         drop(view);
         let mut actions = vec![change];

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Plan};
+use stor_api::objects::{EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, PlanDetails};
 use stor_catalogue::engine_rollout::{self, AbortEngineUpgrade, LeftOut, NewRollout, RolloutSettings};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::{self, Volume, VolumeFilter};
@@ -32,7 +32,7 @@ const PAGE_SIZE: u64 = 1000;
 #[derive(Debug)]
 pub enum Started {
     /// A dry run: what the request would do.
-    Planned(Plan),
+    Planned(PlanDetails),
     /// The rollout. It has no state if no engine can be changed.
     Rollout(Box<EngineRollout>),
 }

@@ -11,6 +11,7 @@ pub mod ceiling;
 pub mod checksums;
 mod class_change;
 pub mod class_timeouts;
+pub mod consequences;
 pub mod engine_rollout;
 mod error;
 pub mod io;
@@ -33,13 +34,14 @@ pub mod schedule;
 pub mod target;
 pub mod transfer;
 pub mod transport;
+pub mod trash;
 pub mod volume_create;
 pub mod volume_format;
 pub mod volume_update;
 pub mod webhook;
 
 use futures_util::future::BoxFuture;
-use stor_api::objects::Plan;
+use stor_api::objects::PlanDetails;
 use stor_catalogue::{Action, Outcome, Rejected};
 
 pub use error::{AttachObstacle, Explanation, OperationError};
@@ -59,7 +61,7 @@ pub type Running<'a> = BoxFuture<'a, Result<Done>>;
 #[derive(Debug)]
 pub enum Done {
     /// A dry run: what the operation would do.
-    Planned(Plan),
+    Planned(PlanDetails),
     /// The change is committed.
     Applied(Outcome),
 }
@@ -74,19 +76,16 @@ pub struct Options {
 }
 
 /// A plan without a placement.
-fn plan(steps: Vec<String>) -> Plan {
-    Plan {
-        steps,
-        placement: Vec::new(),
-    }
+fn plan(steps: Vec<String>) -> PlanDetails {
+    PlanDetails::new(steps, Vec::new())
 }
 
-/// Checks `action` and returns `plan`, without its steps if the action would change nothing.
-async fn preview(view: &mut ReadView, action: &Action, mut plan: Plan) -> Result<Done> {
-    if view.check(action).await?? == Outcome::Unchanged {
-        plan.steps.clear();
-    }
-    Ok(Done::Planned(plan))
+/// Checks `action`, and returns `plan` with its consequences. An action that would change nothing has no steps.
+async fn preview(view: &mut ReadView, action: &Action, plan: PlanDetails) -> Result<Done> {
+    let outcome = view.check(action).await??;
+    Ok(Done::Planned(
+        consequences::complete(view, (action, &outcome), plan).await?,
+    ))
 }
 
 /// Proposes `action`. Returns `None` if its placement was stale.

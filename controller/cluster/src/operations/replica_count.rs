@@ -11,7 +11,9 @@ use super::placing::{inventory, no_placement};
 use super::replica_steps::{action_for, check_steps, describe_steps, propose_all};
 use super::replicas::guard;
 use super::volume_create::{check_replicas, min_in_sync};
-use super::{Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan};
+use super::{
+    Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended, plan,
+};
 use crate::cluster::{Context, ReadView};
 
 /// Sets the number of replicas of a volume. With `expect`, only if the volume has that revision.
@@ -52,8 +54,15 @@ pub fn set<'a>(
             let same_minimum = wanted.min_in_sync.is_none() && count.min_in_sync == volume.row.min_in_sync;
             let unchanged = steps.is_empty() && (recorded || desired == replicas && same_minimum);
             if options.dry_run {
-                let lines = (!unchanged).then(|| describe(&volume, count, &steps));
-                return Ok(Done::Planned(plan(lines.unwrap_or_default())));
+                let outcome = if unchanged {
+                    Outcome::Unchanged
+                } else {
+                    Outcome::Changed
+                };
+                let plan = plan(describe(&volume, count, &steps));
+                return Ok(Done::Planned(
+                    consequences::complete(&mut view, (&record, &outcome), plan).await?,
+                ));
             }
             if unchanged {
                 return Ok(Done::Applied(Outcome::Unchanged));

@@ -1,6 +1,6 @@
 //! Adds, moves and removes the replicas of a volume.
 
-use stor_api::objects::{PlacementVerdict, Plan, ReplicaSpec};
+use stor_api::objects::{PlacementVerdict, PlanDetails, ReplicaSpec};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaLocation};
 use stor_catalogue::volume::{Placement, Volume};
@@ -40,15 +40,7 @@ pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: 
                 replaces: spec.replaces.map(ReplicaId),
             });
             if options.dry_run {
-                return preview(
-                    &mut view,
-                    &action,
-                    Plan {
-                        steps,
-                        placement: decisions,
-                    },
-                )
-                .await;
+                return preview(&mut view, &action, PlanDetails::new(steps, decisions)).await;
             }
             drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {

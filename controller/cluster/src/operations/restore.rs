@@ -45,9 +45,8 @@ pub fn restore<'a>(
                 }
             };
             if options.dry_run {
-                view.check(&action).await??;
                 let step = format!("create volume {} from snapshot {volume}@{name}", spec.name);
-                return Ok(Done::Planned(plan(vec![step])));
+                return super::preview(&mut view, &action, plan(vec![step])).await;
             }
             drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{Checksums, PlacementVerdict, Plan, VolumeRequest};
+use stor_api::objects::{Checksums, PlacementVerdict, PlanDetails, VolumeRequest};
 use stor_api::{name, size};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::{Action, class};
@@ -15,13 +15,23 @@ use uuid::Uuid;
 use super::lookup::class_of;
 use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect, visible};
 use super::{
-    Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, preview, propose_placed,
+    Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended, preview,
+    propose_placed,
 };
 use crate::cluster::{Context, ReadView};
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
 pub fn create(ctx: &Context, spec: VolumeRequest, options: Options) -> Running<'_> {
-    Box::pin(create_with(ctx, spec, &|_, _| {}, &Action::CreateVolume, options))
+    Box::pin(async move {
+        let (name, owner) = (spec.name.clone(), spec.tenant.clone());
+        let mut done = create_with(ctx, spec, &|_, _| {}, &Action::CreateVolume, options).await?;
+        if let Done::Planned(plan) = &mut done
+            && !plan.steps.is_empty()
+        {
+            consequences::of_reused_name(ctx, (&name, owner.as_deref()), plan).await?;
+        }
+        Ok(done)
+    })
 }
 
 /// Like [`create`], on the nodes that `restrict` leaves and with the command that `action` builds.
@@ -108,7 +118,7 @@ pub(super) async fn place(
         let steps = describe(&new);
         let action = action(new);
         if options.dry_run {
-            return preview(&mut view, &action, Plan { steps, placement }).await;
+            return preview(&mut view, &action, PlanDetails::new(steps, placement)).await;
         }
         drop(view);
         if let Some(outcome) = propose_placed(ctx, action).await? {

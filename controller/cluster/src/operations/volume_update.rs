@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY, FILESYSTEMS, is_name_of};
-use stor_api::objects::{LOCALITY_PROPERTY, Limits, Locality, VolumeChange};
+use stor_api::objects::{KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Limits, Locality, VolumeChange};
 use stor_api::{name, size};
 use stor_catalogue::Action;
 use stor_catalogue::volume::{
     self, Placement, ResizeVolume, SetMinInSync, SetRateLimits, SetVolumeProperties, Volume,
 };
 use stor_decisions::{drbd_device, placement};
+use stor_input::duration;
 
 use super::lookup::require_volume;
 use super::placing::inventory;
@@ -100,6 +101,10 @@ async fn grow_to(
             "resize its primary",
         )));
     }
+    if grows && volume.deletion_deferred {
+        let title = format!("cannot resize volume {}, because it is deleted", volume.name);
+        return Err(OperationError::Conflict(Explanation::boxed(title, "", "")));
+    }
     let action = Action::ResizeVolume(ResizeVolume {
         name: volume.name.clone(),
         expect,
@@ -139,6 +144,14 @@ fn set_properties(
     {
         return Err(OperationError::invalid(format!(
             "invalid value for {LOCALITY_PROPERTY}: {value:?}; {expected}"
+        )));
+    }
+    if let Some(Err(error)) = properties
+        .get(KEEP_DELETED_PROPERTY)
+        .map(|text| duration::keep_deleted(text))
+    {
+        return Err(OperationError::invalid(format!(
+            "invalid value for {KEEP_DELETED_PROPERTY}: {error}"
         )));
     }
     let action = Action::SetVolumeProperties(SetVolumeProperties {

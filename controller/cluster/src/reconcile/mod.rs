@@ -42,6 +42,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod trash;
 mod unfinished;
 mod waits;
 mod webhooks;
@@ -85,6 +86,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(scans::VolumeScan::default()),
             Box::new(scrubs::DueScrubs),
             Box::new(node_expiry::NodeExpiry),
+            Box::new(trash::TrashExpiry::new()),
             Box::new(index_reload::IndexReload::default()),
         ],
         // A removal waits for disks, which may hang.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
 use stor_catalogue::replica::{RemoveReplica, ReplicaPhase};
-use stor_catalogue::volume::{DeleteVolume, GrowVolume, Volume, VolumePhase};
+use stor_catalogue::volume::{DeleteVolume, GrowVolume, TrashVolume, Volume, VolumePhase, WithSnapshots};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
@@ -141,12 +141,21 @@ pub(super) fn growing(volumes: &[Volume], observed: &Observations) -> Vec<Action
 /// Finishes the deferred deletion of volumes whose last snapshot is gone.
 pub(super) fn deferred_deletions(volumes: &[Volume]) -> Vec<Action> {
     let action_for = |volume: &Volume| {
-        Action::DeleteVolume(DeleteVolume {
-            name: volume.name.clone(),
-            expect: Some(volume.row.revision),
-            absent: false,
-            force: None,
-        })
+        let (name, expect) = (volume.name.clone(), Some(volume.row.revision));
+        match &volume.trash {
+            Some(trash) => Action::TrashVolume(TrashVolume {
+                name,
+                expect,
+                keep_seconds: trash.keep_seconds.unwrap_or_default(),
+                snapshots: WithSnapshots::Keep,
+            }),
+            None => Action::DeleteVolume(DeleteVolume {
+                name,
+                expect,
+                absent: false,
+                force: None,
+            }),
+        }
     };
     volumes
         .iter()

@@ -117,6 +117,7 @@ fn class_overrides_scrub_interval() {
             sector_size: None,
             timeouts: stor_catalogue::class::ClassTimeouts::default(),
             locality: false,
+            keep_deleted: None,
             checksums: None,
         },
         volumes: 1,

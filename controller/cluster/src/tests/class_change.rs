@@ -18,6 +18,7 @@ pub(super) fn class(replicas: u8, tag: &str) -> StoredClassSpec {
         sector_size: None,
         timeouts: ClassTimeouts::default(),
         locality: false,
+        keep_deleted: None,
         checksums: None,
     }
 }

@@ -1,14 +1,17 @@
 //! One action on several volumes: a request for each, and a table of the results.
 //!
-//! The requests are independent. A refusal for one volume neither stops nor undoes the others.
+//! The requests are independent. A refusal for one volume neither stops nor undoes the others. A consequence for
+//! one volume needs a confirmation before any request is sent.
 
 use std::collections::BTreeSet;
 
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
+use stor_api::calls::Call;
+use stor_api::objects::PlanDetails;
 
 use super::definition::Action;
-use super::{edit, field};
+use super::{confirmation, edit, field};
 use crate::params::{Params, SELECTION};
 use crate::session::Session;
 use crate::{api, layout, widgets};
@@ -55,13 +58,41 @@ pub(super) fn summarized(action: &Action, params: &Params) -> Params {
     }
 }
 
-/// Runs or previews the action. Returns the number of accepted requests, and the table.
-pub(super) async fn send(
+/// The call for each selected volume with its plan, or the reason why it has none.
+type Planned<'a> = Vec<(&'a str, api::Result<(Call<()>, PlanDetails)>)>;
+
+/// Remembers that the cluster is unavailable. Without a leader, each further request would wait for its own timeout.
+#[derive(Default)]
+struct Attempts {
+    is_unavailable: bool,
+}
+
+impl Attempts {
+    async fn make<T>(
+        &mut self,
+        session: &Session,
+        attempt: impl Future<Output = api::Result<T>>,
+    ) -> api::Result<T> {
+        if self.is_unavailable {
+            return Err(api::problem(
+                503,
+                "not attempted, because the cluster is unavailable",
+            ));
+        }
+        let result = attempt.await;
+        if result.as_ref().is_err_and(|problem| problem.status == 503) {
+            self.is_unavailable = api::identity(&session.api).await.is_err();
+        }
+        result
+    }
+}
+
+async fn plan<'a>(
     session: &Session,
     action: &Action,
-    params: &Params,
+    params: &'a Params,
     is_preview: bool,
-) -> api::Result<(usize, Markup)> {
+) -> api::Result<Planned<'a>> {
     let volumes = selection(action, params);
     if volumes.len() > MAX_SELECTED {
         return Err(api::problem(
@@ -71,49 +102,77 @@ pub(super) async fn send(
     }
     // A mistake in the form is reported once.
     action.request(&summarized(action, params))?;
-    let (mut rows, mut accepted, mut is_unavailable) = (Vec::new(), 0, false);
+    let (mut planned, mut attempts) = (Vec::new(), Attempts::default());
     for volume in volumes {
         let attempt = async {
-            if is_unavailable {
-                return Err(api::problem(
-                    503,
-                    "not attempted, because the cluster is unavailable",
-                ));
-            }
             let call = edit::call(session, action, &for_volume(params, volume)).await?;
-            if is_preview {
-                let plan = session.api.send(call.dry_run()).await?;
-                return Ok(html! {
-                    @for step in &plan.steps { p { (widgets::sentence(step)) } }
-                    @if plan.steps.is_empty() { "Nothing would change." }
-                });
-            }
-            session.api.send(call).await.map(|()| widgets::badge(&"accepted"))
+            let plan = if is_preview {
+                session.api.send(call.clone().plan()).await?
+            } else {
+                confirmation::plan(session, &call).await?
+            };
+            Ok((call, plan))
         };
-        let result = attempt.await;
-        accepted += usize::from(result.is_ok());
-        // Without a leader, each further request would wait for its own timeout.
-        if !is_unavailable && result.as_ref().is_err_and(|problem| problem.status == 503) {
-            is_unavailable = api::identity(&session.api).await.is_err();
-        }
-        rows.push([
+        planned.push((volume, attempts.make(session, attempt).await));
+    }
+    Ok(planned)
+}
+
+fn has_risks(planned: &Planned<'_>) -> bool {
+    let mut plans = planned.iter().filter_map(|(_, result)| result.as_ref().ok());
+    plans.any(|(_, plan)| plan.risks().next().is_some())
+}
+
+fn table(results: Vec<(&str, api::Result<Markup>)>) -> Markup {
+    let row = |(volume, result): (&str, api::Result<Markup>)| {
+        [
             widgets::link("volume", volume),
             result.unwrap_or_else(|problem| widgets::problem(&problem)),
-        ]);
-    }
-    Ok((accepted, widgets::table(["Volume", "Result"], rows, "")))
+        ]
+    };
+    widgets::table(["Volume", "Result"], results.into_iter().map(row), "")
+}
+
+/// Returns the table of the plans, and whether any of them needs a confirmation.
+pub(super) async fn preview(
+    session: &Session,
+    action: &Action,
+    params: &Params,
+) -> api::Result<(Markup, bool)> {
+    let planned = plan(session, action, params, true).await?;
+    let needs_confirmation = has_risks(&planned);
+    let cell = |(_, plan): (Call<()>, PlanDetails)| {
+        html! {
+            (confirmation::consequences(&plan))
+            @for step in &plan.steps { p { (widgets::sentence(step)) } }
+            @if plan.steps.is_empty() { "Nothing would change." }
+        }
+    };
+    let cells = planned
+        .into_iter()
+        .map(|(volume, result)| (volume, result.map(cell)));
+    Ok((table(cells.collect()), needs_confirmation))
 }
 
 pub(super) async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
-    let (accepted, results) = send(session, action, params, false).await?;
-    let title = format!(
-        "{}: {accepted} of {} accepted",
-        action.label,
-        selection(action, params).len()
-    );
+    let planned = plan(session, action, params, false).await?;
+    if has_risks(&planned) {
+        confirmation::require(action, &summarized(action, params))?;
+    }
+    let (mut results, mut attempts) = (Vec::new(), Attempts::default());
+    for (volume, result) in planned {
+        let attempt = async {
+            let (call, plan) = result?;
+            confirmation::reject_existing(&plan)?;
+            session.api.send(call).await.map(|()| widgets::badge(&"accepted"))
+        };
+        results.push((volume, attempts.make(session, attempt).await));
+    }
+    let accepted = results.iter().filter(|(_, result)| result.is_ok()).count();
+    let title = format!("{}: {accepted} of {} accepted", action.label, results.len());
     let content = html! {
         h1 { (title) }
-        section.card { (results) p { a.button.primary href=(PAGE) { "Done" } } }
+        section.card { (table(results)) p { a.button.primary href=(PAGE) { "Done" } } }
     };
     Ok(layout::form_page(Some(&session.frame()), &title, &content).into_response())
 }

@@ -30,6 +30,7 @@ const FIELDS: &[Field] = &[
     setting(Class, "sector_size"),
     setting(Class, "checksums"),
     setting(Class, "locality").entered_as(OneOf(&["best-effort", "off"])),
+    setting(Class, "keep_deleted"),
 ];
 
 pub(super) const ACTIONS: &[Action] = &[

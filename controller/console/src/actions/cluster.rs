@@ -323,6 +323,17 @@ pub(super) const ACTIONS: &[Action] = &[
         ..DEFAULTS
     },
     Action {
+        id: "session-delete-user",
+        label: "Revoke all of this user",
+        title: "Revoke all sessions of {user}",
+        description: "The user loses access immediately, but can log in again.",
+        operation: "sessions_delete",
+        request: "DELETE /sessions/user:{user}",
+        command: "session delete --user {user}",
+        page: "/ui/sessions",
+        ..DEFAULTS
+    },
+    Action {
         id: "controller-lead",
         label: "Make leader",
         title: "Make {controller} the leader",

@@ -21,6 +21,10 @@ pub(super) enum Then {
     ShowToken,
     /// The commands that set up the new node.
     ShowNodeSetup,
+    /// The secrets in the response.
+    ShowTargetSecrets,
+    /// The manifests of the volume in the response, or else its page.
+    ShowClaim,
     /// The signing secret of the new webhook, if the console has generated it.
     ShowWebhookSecret,
     /// The action's page, or why the test message was not delivered.
@@ -47,7 +51,8 @@ pub(super) struct Action {
     pub(super) replaces_all: bool,
     /// Turns the object of the fields into the body, where they differ.
     pub(super) body: fn(Value) -> Value,
-    /// For a destructive action, the name that the user must type.
+    /// For an action that always needs a confirmation, the name that the user must type. Any other needs one if its
+    /// plan has a consequence.
     pub(super) confirm: Option<&'static str>,
     /// The page from which the action is reached.
     pub(super) page: &'static str,
@@ -101,6 +106,11 @@ impl Action {
     /// Whether this is an edit form in which the user has changed nothing.
     pub(super) fn is_untouched(&self, params: &Params) -> bool {
         !self.current.is_empty() && !self.fields.iter().any(|field| field.is_changed(params))
+    }
+
+    /// Whether the request changes nothing, and so has no plan.
+    pub(super) fn only_reads(&self) -> bool {
+        self.request.starts_with("GET ")
     }
 
     pub(super) fn has_secrets(&self) -> bool {

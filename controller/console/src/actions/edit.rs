@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 use stor_api::calls::Call;
+use stor_input::duration;
 use stor_input::settings::exact_size;
 
 use super::definition::{Action, fill_path};
@@ -56,6 +57,7 @@ fn current_text(field: &Field, object: &Value) -> String {
         (Value::Null, _) | (_, Kind::Secret) => String::new(),
         (Value::String(text), _) => text.clone(),
         (Value::Number(bytes), Kind::Size | Kind::Rate) => exact_size(bytes.as_u64().unwrap_or_default()),
+        (Value::Number(seconds), Kind::Duration) => duration::exact(seconds.as_u64().unwrap_or_default()),
         (Value::Number(number), _) => number.to_string(),
         // The API lists a volume's replicas. One that is being moved is listed twice.
         (Value::Array(replicas), Kind::Number) => {

@@ -36,6 +36,10 @@ pub(super) enum Kind {
     OneOf(&'static [&'static str]),
     /// The name of one of the objects that this API path lists.
     NameFrom(&'static str),
+    /// Any text, with these values and their meanings as suggestions.
+    Suggested(&'static [(&'static str, &'static str)]),
+    /// The name of a volume. There may be too many for a list, so the first ones are suggestions.
+    VolumeName,
     /// A password field. No page contains its value, and `storctl` takes it from a file.
     Secret,
     /// A password field that must equal the field of this name. It is not sent.
@@ -111,6 +115,7 @@ pub(super) const fn setting(of: settings::Kind, name: &str) -> Field {
         Type::Flag => Kind::Switch,
         Type::Switch => Kind::OneOf(&["on", "off"]),
         Type::Count(..) | Type::SectorSize | Type::Millis => Kind::Number,
+        Type::KeepDeleted => Kind::Duration,
         Type::Factor => Kind::Factor,
         Type::Size | Type::VolumeSize => Kind::Size,
         Type::Rate => Kind::Rate,
@@ -279,6 +284,8 @@ impl Field {
             Kind::Text
             | Kind::OneOf(_)
             | Kind::NameFrom(_)
+            | Kind::Suggested(_)
+            | Kind::VolumeName
             | Kind::Secret
             | Kind::Repeat(_)
             | Kind::Pem
@@ -300,7 +307,7 @@ impl Field {
                 .map_err(|_| format!("{text:?} is not a whole number"))?
                 .into(),
             Kind::List | Kind::Names => items(text).collect(),
-            Kind::Duration if !text.contains(char::is_alphabetic) => {
+            Kind::Duration if text != "0" && !text.contains(char::is_alphabetic) => {
                 return Err("add a unit, as in 30m or 24h".to_owned());
             }
             Kind::Duration => stor_input::duration::seconds(text)

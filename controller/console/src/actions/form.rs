@@ -6,12 +6,12 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
-use stor_api::objects::Plan;
+use stor_api::objects::{Page, PlanDetails};
 use stor_api::problem::Problem;
 
 use super::definition::{Action, fill_path, fill_text};
 use super::field::{Field, Kind};
-use super::{bulk, edit};
+use super::{bulk, confirmation, edit};
 use crate::layout::Frame;
 use crate::params::{Params, SELECTION};
 use crate::session::Session;
@@ -19,6 +19,8 @@ use crate::{api, layout, widgets};
 
 /// Maximum number of plan steps in a preview.
 const MAX_STEPS: usize = 50;
+/// Maximum number of volumes that a field suggests. Every preview lists them again.
+const MAX_SUGGESTIONS: usize = 200;
 
 /// Renders the form with its values. `failure` is the result of an attempt to run the action.
 pub(super) async fn page(
@@ -44,22 +46,33 @@ pub(super) async fn page(
         let hint = if is_bulk_edit { "unchanged" } else { field.hint };
         inputs.push(input(session, &Field { hint, ..*field }, params.get(field.name)).await);
     }
-    let preview = match failure {
-        Some(problem) => html! {
-            (widgets::problem(problem))
-            @if action.has_secrets() { p.muted { "Enter the secrets again." } }
-        },
+    let muted = |text: &str| (html! { p.muted { (text) } }, false);
+    let (preview, has_risks) = match failure {
+        Some(problem) => {
+            // If the confirmation is missing, the user must see what it is for.
+            let planned = match problem.status {
+                400 => plan(session, action, params)
+                    .await
+                    .ok()
+                    .filter(|(_, has_risks)| *has_risks),
+                _ => None,
+            };
+            let (plan, has_risks) = planned.unwrap_or_default();
+            let failure = html! {
+                (widgets::problem(problem))
+                @if action.has_secrets() { p.muted { "Enter the secrets again." } }
+                (plan)
+            };
+            (failure, has_risks)
+        }
+        None if action.only_reads() => muted("Nothing is changed."),
         // A preview runs while the user types, and must not try a key at a half-typed address.
-        None if action.has_secrets() => {
-            html! { p.muted { "The settings are checked when you submit the form." } }
-        }
-        None if action.is_untouched(params) => {
-            html! { p.muted { "Change a value to see what will happen." } }
-        }
+        None if action.has_secrets() => muted("The settings are checked when you submit the form."),
+        None if action.is_untouched(params) => muted("Change a value to see what will happen."),
         None if action.is_complete(params) => plan(session, action, params)
             .await
-            .unwrap_or_else(|problem| widgets::problem(&problem)),
-        None => html! { p.muted { "Fill in the required fields to see what will happen." } },
+            .unwrap_or_else(|problem| (widgets::problem(&problem), false)),
+        None => muted("Fill in the required fields to see what will happen."),
     };
     let content = html! {
         h1 { (widgets::text(&title)) }
@@ -76,10 +89,10 @@ pub(super) async fn page(
                     p { (widgets::chips(&volumes)) }
                 }
                 @for input in inputs { (input) }
-                @if let Some(name) = action.confirm {
-                    label for="confirm" { "To confirm, type " code { (widgets::text(fill_text(name, params))) } }
+                div #confirmation { @if has_risks || action.confirm.is_some() {
+                    label for="confirm" { "To confirm, type " code { (widgets::text(confirmation::word(action, params))) } }
                     input #confirm name="confirm" required autocomplete="off" spellcheck="false";
-                }
+                } }
                 div.buttons {
                     button.primary.danger[action.confirm.is_some()] { (action.label) }
                     noscript { button name="intent" value="preview" formnovalidate { "Preview" } }
@@ -126,16 +139,19 @@ fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
     names
 }
 
-async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<Markup> {
+/// Returns the preview, and whether it has a consequence that needs a confirmation.
+async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<(Markup, bool)> {
     if !bulk::selection(action, params).is_empty() {
-        return Ok(bulk::send(session, action, params, true).await?.1);
+        return bulk::preview(session, action, params).await;
     }
     let call = edit::call(session, action, params).await?;
-    Ok(steps(&session.api.send(call.dry_run()).await?))
+    let plan = session.api.send(call.plan()).await?;
+    Ok((steps(&plan), plan.risks().next().is_some()))
 }
 
-fn steps(plan: &Plan) -> Markup {
+fn steps(plan: &PlanDetails) -> Markup {
     html! {
+        (confirmation::consequences(plan))
         @if plan.steps.is_empty() { p { "Nothing would change." } }
         ul.steps {
             @for step in plan.steps.iter().take(MAX_STEPS) { li { (widgets::sentence(step)) } }
@@ -188,8 +204,28 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         | Kind::Secret
         | Kind::Repeat(_)
         | Kind::Pem
+        | Kind::Suggested(_)
+        | Kind::VolumeName
         | Kind::Query => None,
     };
+    let suggestions: Vec<(String, &str)> = match field.kind {
+        Kind::Suggested(all) => all
+            .iter()
+            .map(|(value, meaning)| ((*value).to_owned(), *meaning))
+            .collect(),
+        Kind::VolumeName => {
+            let page = session
+                .api
+                .get::<Page<Named>>(&format!("/volumes?limit={MAX_SUGGESTIONS}"))
+                .await;
+            page.into_iter()
+                .flat_map(|page| page.items)
+                .map(|one| (one.name, ""))
+                .collect()
+        }
+        _ => Vec::new(),
+    };
+    let list = (!suggestions.is_empty()).then(|| format!("{name}-suggestions"));
     html! {
         label for=(name) { (label) @if !is_required { span.muted { " (optional)" } } }
         @if let Some(choices) = choices {
@@ -205,7 +241,10 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
             textarea id=(name) name=(name) placeholder=(hint) rows=(value.lines().count().min(10) + 2) spellcheck="false" { (value) }
         } @else {
             input id=(name) name=(name) value=(value) placeholder=(hint) required[is_required] autocomplete="off"
-                autocapitalize="off" spellcheck="false";
+                autocapitalize="off" spellcheck="false" list=[&list];
+            @if let Some(list) = &list {
+                datalist id=(list) { @for (value, meaning) in &suggestions { option value=(value) { (meaning) } } }
+            }
         }
     }
 }

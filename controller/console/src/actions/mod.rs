@@ -4,6 +4,7 @@ mod backups;
 mod bulk;
 mod classes;
 mod cluster;
+mod confirmation;
 mod definition;
 mod edit;
 mod field;
@@ -13,6 +14,7 @@ mod mirrors;
 mod node_setup;
 mod schedules;
 mod targets;
+mod trash;
 mod volume_settings;
 mod volumes;
 mod webhooks;
@@ -21,7 +23,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
-use stor_api::objects::{NewToken, Node, WebhookDelivery};
+use stor_api::objects::{NewToken, Node, TargetSecrets, VolumeDetails, WebhookDelivery};
 
 use crate::params::{Form, Params};
 use crate::session::{self, Session};
@@ -33,6 +35,7 @@ fn all() -> impl Iterator<Item = &'static Action> {
     [
         volumes::ACTIONS,
         volume_settings::ACTIONS,
+        trash::ACTIONS,
         cluster::ACTIONS,
         classes::ACTIONS,
         maintenance::ACTIONS,
@@ -119,15 +122,8 @@ pub(crate) async fn submit(session: Session, Path(id): Path<String>, Form(params
 }
 
 async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
-    if let Some(name) = action
-        .confirm
-        .map(|name| fill_text(name, &bulk::summarized(action, params)))
-        && params.get("confirm") != name
-    {
-        return Err(api::problem(
-            400,
-            format!("Nothing was changed. To confirm, type {name}."),
-        ));
+    if action.confirm.is_some() {
+        confirmation::require(action, &bulk::summarized(action, params))?;
     }
     if action.is_untouched(params) {
         return Err(api::problem(
@@ -139,6 +135,13 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
         return bulk::run(session, action, params).await;
     }
     let call = edit::call(session, action, params).await?;
+    if !action.only_reads() {
+        let plan = confirmation::plan(session, &call).await?;
+        confirmation::reject_existing(&plan)?;
+        if plan.risks().next().is_some() {
+            confirmation::require(action, params)?;
+        }
+    }
     let shown_once =
         |secret: &str| html! { p { "Save it now. It is shown only once." } (widgets::command(secret)) };
     let open = |page| {
@@ -176,6 +179,28 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
             let token: NewToken = session.api.send(call.returning()).await?;
             (format!("Token {} created", token.name), shown_once(&token.token))
         }
+        Then::ShowTargetSecrets => {
+            let found: TargetSecrets = session.api.send(call.returning()).await?;
+            let secrets = html! {
+                @for (initiator, secret) in &found.secrets { p { (widgets::text(initiator)) } (widgets::command(&secret.0)) }
+                @if found.secrets.is_empty() { p { "The target admits its initiators by their names alone." } }
+            };
+            (fill_text(action.title, params), secrets)
+        }
+        Then::ShowClaim => {
+            let volume: VolumeDetails = session.api.send(call.returning()).await?;
+            let Some(manifests) = volume.manifests() else {
+                return Ok(
+                    Redirect::to(&format!("/ui/volumes/{}?done=1", api::encode(&volume.name)))
+                        .into_response(),
+                );
+            };
+            let claim = html! {
+                p { "To bring its claim back, create the namespace and apply this:" }
+                (widgets::command(&manifests))
+            };
+            (format!("Volume {} undeleted", volume.name), claim)
+        }
         Then::ShowNodeSetup => {
             let node: Node = session.api.send(call.returning()).await?;
             let commands = node_setup::commands(session, &node, params.get("address")).await?;
@@ -206,7 +231,7 @@ mod tests {
         let document = stor_rest::openapi();
         let shape = |path: &str| {
             path.split('/')
-                .map(|part| if part.starts_with('{') { "*" } else { part })
+                .map(|part| if part.contains('{') { "*" } else { part })
                 .collect::<Vec<_>>()
                 .join("/")
         };
@@ -232,7 +257,8 @@ mod tests {
                         "backup-cancel",
                         "scrub-cancel",
                         "rebalance-cancel",
-                        "session-delete"
+                        "session-delete",
+                        "session-delete-user"
                     ]
                     .contains(&action.id),
                 "{}",

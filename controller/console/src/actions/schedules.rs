@@ -1,11 +1,12 @@
 //! The actions on schedules.
 
 use serde_json::json;
+use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_input::settings::Kind::Schedule;
 
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{NameFrom, YesNo};
-use super::field::{Field, setting};
+use super::field::Kind::{NameFrom, Suggested, VolumeName, YesNo};
+use super::field::{Field, required, setting};
 
 const CHANGE: Action = Action {
     operation: "schedules_set",
@@ -14,6 +15,14 @@ const CHANGE: Action = Action {
     ..DEFAULTS
 };
 const CLASS: Field = setting(Schedule, "class").entered_as(NameFrom("/classes"));
+const VOLUME: Field = setting(Schedule, "volume").entered_as(VolumeName);
+const CRON: Field = setting(Schedule, "cron").entered_as(Suggested(&[
+    ("0 * * * *", "Every hour"),
+    ("0 */6 * * *", "Every 6 hours"),
+    ("0 2 * * *", "Every day at 02:00"),
+    ("0 2 * * 0", "Every Sunday at 02:00"),
+    ("0 2 1 * *", "On the first of each month at 02:00"),
+]));
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -27,9 +36,9 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "schedule create {name}",
         fields: &[
             setting(Schedule, "name"),
-            setting(Schedule, "cron"),
+            CRON,
             setting(Schedule, "time_zone"),
-            setting(Schedule, "volume"),
+            VOLUME,
             CLASS,
             setting(Schedule, "selector"),
             setting(Schedule, "catalogue"),
@@ -44,6 +53,25 @@ pub(super) const ACTIONS: &[Action] = &[
             setting(Schedule, "full_every"),
         ],
         page: "/ui/schedules",
+        ..DEFAULTS
+    },
+    Action {
+        id: "schedule-join",
+        label: "Add to schedule",
+        title: "Add {volume} to a schedule",
+        description: "The volume joins the schedule through a property, and leaves the one that it had joined before.",
+        operation: "volumes_change",
+        request: "PATCH /volumes/{volume}",
+        command: "volume set {volume} --property stor/schedule={schedule}",
+        fields: &[required(
+            "schedule",
+            "Schedule",
+            NameFrom("/schedules"),
+            "",
+            "choose a schedule",
+        )],
+        body: |form| json!({"properties": {SCHEDULE_PROPERTY: form.get("schedule")}}),
+        page: "/ui/volumes/{volume}",
         ..DEFAULTS
     },
     Action {
@@ -68,11 +96,11 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[
             Field {
                 is_required: false,
-                ..setting(Schedule, "cron")
+                ..CRON
             },
             setting(Schedule, "time_zone"),
             // A new target replaces the old one, which needs no reset.
-            setting(Schedule, "volume").reset_by("null", ""),
+            VOLUME.reset_by("null", ""),
             CLASS.reset_by("null", ""),
             setting(Schedule, "selector").reset_by("{}", ""),
             setting(Schedule, "freeze").entered_as(YesNo),

@@ -1,7 +1,7 @@
 //! The actions on block targets.
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{List, NameFrom, OneOf, Secret, Switch, Text};
+use super::field::Kind::{List, NameFrom, OneOf, Secret, Switch, Text, VolumeName};
 use super::field::{Field, optional, required};
 
 const ON_TARGET: Action = Action {
@@ -22,7 +22,7 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "target create {name}",
         fields: &[
             required("name", "Name", Text, "", "vm1"),
-            required("volume", "Volume", Text, "--volume", "db1"),
+            required("volume", "Volume", VolumeName, "--volume", "db1"),
             required(
                 "protocol",
                 "Protocol",
@@ -68,6 +68,17 @@ pub(super) const ACTIONS: &[Action] = &[
             optional("nodes", "Nodes", List, "--node", "all storage nodes").reset_by("[]", "--any-node"),
         ],
         current: "/targets/{target}",
+        ..ON_TARGET
+    },
+    Action {
+        id: "target-secrets",
+        label: "Show secrets",
+        title: "Secrets of target {target}",
+        description: "Each initiator authenticates with its own name and its secret.",
+        operation: "targets_secrets",
+        request: "GET /targets/{target}/secrets",
+        command: "target describe {target} --show-secrets",
+        then: Then::ShowTargetSecrets,
         ..ON_TARGET
     },
     Action {

@@ -88,7 +88,7 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "volume-class",
         label: "Set class",
         title: "Set the class of {volume}",
-        description: "Its placement rules replace the present ones. Replicas that do not match are moved.",
+        description: "Its replica count and placement rules replace the present ones. Replicas are added, moved or removed.",
         fields: &[required(
             "class",
             "Class",

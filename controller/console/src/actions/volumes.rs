@@ -143,6 +143,18 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_VOLUME
     },
     Action {
+        id: "volume-rename",
+        label: "Rename",
+        title: "Rename {volume}",
+        description: "The volume must be detached. Its snapshots, schedules and backups follow it.",
+        operation: "volumes_rename",
+        request: "POST /volumes/{volume}/rename",
+        command: "volume rename {volume} {name}",
+        fields: &[required("name", "New name", Text, "", "db2")],
+        then: Then::Open("/ui/volumes/{name}"),
+        ..ON_VOLUME
+    },
+    Action {
         id: "volume-protect",
         label: "Protect",
         title: "Protect {volume}",
@@ -166,7 +178,7 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "volume-delete",
         label: "Delete",
         title: "Delete {volume}",
-        description: "All data is lost. This cannot be undone.",
+        description: "All data is lost, unless the volume's class keeps it in the trash.",
         operation: "volumes_delete",
         request: "DELETE /volumes/{volume}",
         command: "volume delete {volume}",

@@ -10,6 +10,7 @@ pub(crate) mod schedules;
 pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod targets;
+pub(crate) mod trash;
 pub(crate) mod volume;
 pub(crate) mod volumes;
 

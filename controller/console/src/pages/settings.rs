@@ -46,6 +46,7 @@ pub(crate) async fn classes(session: Session) -> Response {
             "Locality",
             "Transport",
             "I/O ceiling",
+            "Keeps deleted",
             ">Volumes",
             ">",
         ],
@@ -66,6 +67,11 @@ pub(crate) async fn classes(session: Session) -> Response {
             optional(spec.locality.map(|locality| locality.to_string()).as_ref()),
             optional(spec.transport.as_ref()),
             widgets::limits(ceiling),
+            optional(
+                spec.keep_deleted_seconds
+                    .map(stor_input::duration::exact)
+                    .as_ref(),
+            ),
             html! { a href={ "/ui/volumes?class=" (spec.name) } { (volumes) } },
             html! { @for id in ["class-set", "class-ceiling", "class-delete"] { (button(&session, id, &[("class", &spec.name)])) } },
         ]
@@ -147,14 +153,8 @@ pub(crate) async fn tokens(session: Session) -> Response {
 }
 
 pub(crate) async fn sessions(session: Session) -> Response {
-    let list = List {
-        title: "Sessions",
-        path: "/sessions",
-        create: "",
-        columns: ["User", "Role", "Tenant", "Kind", "Started", "Expires", ">"],
-        empty: "No sessions.",
-    };
     let row = |one: &stor_api::objects::Session| {
+        let params = [("session", one.id.as_str()), ("user", &one.user)];
         [
             text(&one.user),
             text(&one.role),
@@ -162,14 +162,39 @@ pub(crate) async fn sessions(session: Session) -> Response {
             text(&one.kind),
             widgets::time(&one.created),
             widgets::time(&one.expires_at),
-            button(
-                &session,
-                "session-delete",
-                &[("session", &one.id), ("user", &one.user)],
-            ),
+            html! { (button(&session, "session-delete", &params)) (button(&session, "session-delete-user", &params[1..])) },
         ]
     };
-    list.page(&session, row).await
+    let columns = ["User", "Role", "Tenant", "Kind", "Started ↓", "Expires", ">"];
+    let search = session.query.get("search");
+    let content = session
+        .api
+        .list("/sessions")
+        .await
+        .map(|mut all: Vec<stor_api::objects::Session>| {
+            all.retain(|one| {
+                let fields = format!(
+                    "{} {} {}",
+                    one.user,
+                    one.role,
+                    one.tenant.as_deref().unwrap_or_default()
+                );
+                fields.to_lowercase().contains(&search.to_lowercase())
+            });
+            all.sort_by(|a, b| b.created.cmp(&a.created));
+            html! {
+                (widgets::heading("Sessions", ""))
+                section.card {
+                    form.filters method="get" action="/ui/sessions" role="search" {
+                        input type="search" name="search" value=(search) aria-label="Search"
+                            placeholder="Search by user, role or tenant" autocomplete="off";
+                        noscript { button { "Search" } }
+                    }
+                    div #results { (widgets::table(columns, all.iter().map(row), "No sessions.")) }
+                }
+            }
+        });
+    session.page("Sessions", content)
 }
 
 pub(crate) async fn webhooks(session: Session) -> Response {

@@ -1,4 +1,4 @@
-//! The list of block targets, and the page of one. Neither shows a secret.
+//! The list of block targets, and the page of one. Neither shows a secret; an action does.
 
 use axum::extract::Path;
 use axum::response::Response;
@@ -105,6 +105,6 @@ fn details(session: &Session, target: &Target) -> Markup {
     html! {
         (widgets::heading(html! { (text(name)) " " (badge(&target.state)) }, buttons))
         (card("Details", "", widgets::facts(&facts)))
-        (card("Connect", "", connect))
+        (card("Connect", action("target-secrets"), connect))
     }
 }

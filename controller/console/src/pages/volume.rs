@@ -8,7 +8,7 @@ use stor_api::objects::{
     VolumeState,
 };
 
-use super::{backups, logs, snapshots};
+use super::{backups, logs, snapshots, trash};
 use crate::actions::button;
 use crate::api::{self, encode};
 use crate::chart;
@@ -31,12 +31,25 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     } else {
         "volume-protect"
     };
-    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "backup-create", protection, "volume-delete"] { (button(session, id, &params)) } };
     let state = word(&volume.state);
     let offer = |ids: &[&str]| html! { @for id in ids { (button(session, id, &params)) } };
+    let buttons = match (&volume.deleted, &volume.target) {
+        (Some(_), _) => trash::buttons(session, &volume),
+        (None, Some(_)) => offer(&["volume-resize", "volume-clone", "backup-create", protection]),
+        (None, None) => offer(&[
+            "volume-attach",
+            "volume-resize",
+            "volume-clone",
+            "backup-create",
+            "volume-rename",
+            protection,
+            "volume-delete",
+        ]),
+    };
+    let schedule_buttons = offer(&["schedule-join", "schedule-create"]);
     let snapshot_buttons = html! {
         (offer(&["snapshot-create"]))
-        @if !snapshots.is_empty() && !volume.retired { (offer(&["volume-retire"])) }
+        @if !snapshots.is_empty() && !volume.retired && volume.target.is_none() { (offer(&["volume-retire"])) }
     };
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
@@ -49,12 +62,23 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
                 @if volume.standby && session.may("mirrors_get") { "See the mirror " (link("mirror", name)) "." }
             }
         }
+        @if let Some(target) = &volume.target {
+            p.notice.neutral {
+                "Other hosts use this volume through the target "
+                @if session.may("targets_get") { (link("target", target)) } @else { (text(target)) } "."
+            }
+        }
+        @if !volume.outdated_rules.is_empty() {
+            p.notice.warn {
+                "Its class has changed in " (volume.outdated_rules.join(", ")) ". Set the class again to apply that."
+            }
+        }
         (damage(session, &volume))
         div.columns.wide-first {
             (card("Attachments and replicas", offer(&["replica-add", "volume-replicas", "volume-min-in-sync"]), diagram(session, &volume)))
             (card("Details", offer(&["volume-class", "volume-limits", "volume-checksums", "volume-properties"]), details(&volume)))
         }
-        div.columns { (card("Backups", "", backup_facts(session, &volume))) (scrub(session, &volume)) }
+        div.columns { (card("Backups", schedule_buttons, backup_facts(session, &volume))) (scrub(session, &volume)) }
         (chart::all(&io))
         (card("Snapshots", snapshot_buttons, snapshots::table(session, &snapshots, false)))
         (card("Export", html! {}, html! {
@@ -66,8 +90,18 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
 }
 
 fn backup_facts(session: &Session, volume: &VolumeDetails) -> Markup {
+    // After a rename, the name may also stand for the backup of another volume.
+    let key = if volume.former_names.is_empty() {
+        &volume.name
+    } else {
+        &volume.id
+    };
     let last = html! { @if let Some(backup) = &volume.last_backup {
-        (text(&backup.name)) " in " (backups::remote_link(&backup.remote)) ", " (widgets::age(&backup.created))
+        (text(&backup.name)) " in " (backups::remote_link(&backup.remote)) ", " (widgets::age(&backup.created)) " "
+        (button(session, "backup-restore", &[
+            ("remote", &backup.remote), ("volume", key), ("backup", &backup.name),
+            ("tenant", volume.tenant.as_deref().unwrap_or_default()),
+        ]))
     } @else { "None" } };
     let schedules = html! {
         @for name in &volume.schedules {
@@ -121,11 +155,11 @@ fn damage(session: &Session, volume: &VolumeDetails) -> Markup {
     }
 }
 
-fn diagram(session: &Session, volume: &Volume) -> Markup {
+fn diagram(session: &Session, volume: &VolumeDetails) -> Markup {
     html! {
         div.diagram {
             ul.above aria-label="Attachments" {
-                @for one in &volume.attachments { li { (attachment(session, one)) } }
+                @for one in &volume.attachments { li { (attachment(session, one, volume.target.is_none())) } }
                 @if volume.attachments.is_empty() { li { div.box.absent { "Not attached" } } }
             }
             div class={ "box centre " (tone(&word(&volume.state))) } { strong { (text(&volume.name)) } (bytes(volume.size_bytes)) }
@@ -134,7 +168,7 @@ fn diagram(session: &Session, volume: &Volume) -> Markup {
     }
 }
 
-fn attachment(session: &Session, attachment: &Attachment) -> Markup {
+fn attachment(session: &Session, attachment: &Attachment, can_detach: bool) -> Markup {
     html! {
         div class={ "box " (tone(&word(&attachment.state))) } {
             strong { (link("node", &attachment.node)) " " (badge(&attachment.state)) }
@@ -145,7 +179,7 @@ fn attachment(session: &Session, attachment: &Attachment) -> Markup {
             }
             @for path in [&attachment.device, &attachment.nbd_uri] { @if !path.is_empty() { code { (text(path)) } } }
             @if !attachment.reason.is_empty() { span { (widgets::sentence(&attachment.reason)) } }
-            (button(session, "volume-detach", &[("volume", &attachment.volume), ("node", &attachment.node)]))
+            @if can_detach { (button(session, "volume-detach", &[("volume", &attachment.volume), ("node", &attachment.node)])) }
         }
     }
 }
@@ -217,6 +251,7 @@ fn details(volume: &VolumeDetails) -> Markup {
         ),
         ("Properties", widgets::properties(&volume.properties)),
         ("Created", widgets::time(&volume.created)),
+        ("Former names", widgets::chips(&volume.former_names)),
         ("Id", html! { code { (volume.id) } }),
     ])
 }

@@ -154,6 +154,7 @@ fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
             html! {
                 @if can_select { input type="checkbox" form="selection" name=(SELECTION) value=(volume.name) aria-label={ "Select " (volume.name) }; }
                 (link("volume", &volume.name))
+                @if volume.is_protected { " " span.chip { "protected" } }
             },
             widgets::badge(&volume.state),
             text(&volume.claim), widgets::bytes(volume.size_bytes), widgets::bytes(volume.allocated_bytes),
@@ -245,6 +246,7 @@ mod tests {
             },
             schedules: Vec::new(),
             is_standby: index == 0,
+            is_protected: false,
         };
         (0..10_000).map(volume).collect()
     }

@@ -6,7 +6,7 @@ use stor_catalogue::class::StoredClassSpec;
 use stor_catalogue::node::{self, EvacuationMode, NodeKind};
 use stor_catalogue::pool;
 use stor_catalogue::tenant::Tenant;
-use stor_catalogue::volume::StoredVolumeSpec;
+use stor_catalogue::volume::{StoredVolumeSpec, Volume};
 
 use super::shared_filesystem::with_shared_totals;
 use super::{Node, PlacementSpec, Pool, Report};
@@ -114,4 +114,22 @@ pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) 
         avoid: BTreeSet::new(),
         checksums: false,
     }
+}
+
+/// The names of the placement rules in which a volume differs from `wanted`. `current` has the settings that its class
+/// has now. A rule that the volume sets itself is never outdated.
+pub fn outdated_rules(volume: &Volume, current: &StoredClassSpec, wanted: &StoredClassSpec) -> Vec<String> {
+    let has = placement_spec(&volume.spec, volume.class_rules(Some(current)));
+    let wanted = placement_spec(&volume.spec, Some(wanted));
+    let rules = [
+        ("replicas", has.replicas != wanted.replicas),
+        ("pool", has.pool != wanted.pool),
+        ("tags", has.tags != wanted.tags),
+        ("spread", has.spread != wanted.spread),
+        ("together", has.together != wanted.together),
+    ];
+    let differing = rules
+        .into_iter()
+        .filter(|(_, differs)| *differs && !volume.deletion_deferred);
+    differing.map(|(name, _)| name.to_owned()).collect()
 }

@@ -23,7 +23,7 @@ mod tests;
 pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_placement};
 pub use class_change::{Step, add_planned_replica, plan_class_change};
 pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
-pub use inventory::{DEFAULT_REPLICAS, nodes, placement_spec};
+pub use inventory::{DEFAULT_REPLICAS, nodes, outdated_rules, placement_spec};
 pub use replica_count::{plan_replica_count, staying_replicas};
 
 use std::collections::{BTreeMap, BTreeSet};

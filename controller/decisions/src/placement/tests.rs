@@ -421,6 +421,7 @@ fn class_change_keeps_the_online_replica() {
         sector_size: None,
         timeouts: ClassTimeouts::default(),
         locality: false,
+        keep_deleted: None,
         checksums: None,
     };
     for offline_index in [0, 1] {

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use stor_catalogue::schedule::{Schedule, ScheduleRun};
 
 pub use cron::{Cron, InvalidCron};
-pub use retention::expired;
+pub use retention::{expired, history};
 pub use zone::{UnknownTimeZone, time_zone};
 
 /// Maximum length of a schedule's name. The name of each of its snapshots adds `-YYYYMMDD-HHMM`.

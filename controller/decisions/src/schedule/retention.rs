@@ -5,12 +5,19 @@
 //! one's place. It does not expire early either, because it may be repaired. Backups follow the same rules.
 
 use std::collections::BTreeSet;
+use std::iter::successors;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use stor_catalogue::schedule::{Content, OwnedSnapshot, Retention, StoredScheduleSpec};
 use stor_replication::ids::SnapshotId;
+
+use super::Cron;
+
+/// The number of runs at which [`history`] looks for the worst moment.
+const SAMPLED_RUNS: usize = 64;
+const DAY: u64 = 86_400;
 
 /// Maps a date to the year and the number of its day, week or month.
 type Period = fn(Date) -> (i16, i16);
@@ -34,6 +41,29 @@ pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<Snaps
         !kept.contains(&one.id) && one.successor(series).is_some()
     };
     series.iter().filter(is_expired).map(|one| one.id).collect()
+}
+
+/// The time that a schedule's snapshots span at their worst moment after `now`, in seconds. `* 2 * * *` with 30
+/// snapshots spans half an hour, although it runs on every day.
+pub fn history(spec: &StoredScheduleSpec, now: Timestamp) -> Option<u64> {
+    let (cron, rules) = (Cron::of(spec).ok()?, spec.retention);
+    let runs = successors(cron.next_after(now), |run| cron.next_after(*run));
+    let runs: Vec<i64> = runs
+        .take(usize::from(rules.last) + SAMPLED_RUNS)
+        .map(Timestamp::as_second)
+        .collect();
+    let shortest = |count: u16| {
+        let spans = runs.iter().zip(runs.iter().skip(count.into()));
+        spans.map(|(first, last)| last.abs_diff(*first)).min()
+    };
+    let interval = shortest(1)?;
+    let periods = [
+        (rules.daily, DAY),
+        (rules.weekly, 7 * DAY),
+        (rules.monthly, 30 * DAY),
+    ];
+    let spans = periods.map(|(count, period)| u64::from(count) * period.max(interval));
+    spans.into_iter().chain(shortest(rules.last)).max()
 }
 
 /// The snapshots that the rules keep if they count these, which are ordered newest first.
@@ -67,6 +97,23 @@ mod tests {
 
     use super::*;
     use crate::samples::at;
+
+    #[test]
+    fn history_is_measured_at_its_shortest() {
+        for (cron, last, daily, expected) in [
+            ("0 2 * * *", 30, 0, 30 * DAY),
+            ("* 2 * * *", 30, 0, 1800),
+            ("* * * * *", 2, 7, 7 * DAY),
+            ("0 2 * * 0", 0, 3, 21 * DAY),
+        ] {
+            let mut spec = StoredScheduleSpec {
+                cron: cron.into(),
+                ..StoredScheduleSpec::default()
+            };
+            (spec.retention.last, spec.retention.daily) = (last, daily);
+            assert_eq!(history(&spec, Timestamp::UNIX_EPOCH), Some(expected), "{cron}");
+        }
+    }
 
     fn snapshot(planned: i64, content: Content) -> OwnedSnapshot {
         let id = SnapshotId(uuid::Uuid::from_u128(planned.unsigned_abs().into()));

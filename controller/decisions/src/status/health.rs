@@ -67,7 +67,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         controllers: inputs.controllers,
         nodes: summary::count_nodes(inputs.nodes),
         pools: summary::sum_pools(inputs.pools),
-        volumes: summary::count_volumes(inputs.volumes, inputs.quiet_volumes),
+        volumes: summary::count_volumes(inputs.rows, inputs.volumes, inputs.quiet_volumes),
         work: rollout
             .into_iter()
             .chain(summary::work(inputs.rows, inputs.volumes))
@@ -250,8 +250,8 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
                     severity,
                     format!("pool {name} is {used} % full ({} free)", size::format(pool.free_bytes)),
                     object,
-                    "enlarge the pool, add a pool on another node, or delete volumes; at 95 % no new \
-                     replicas are placed in the pool",
+                    "enlarge the pool, add a pool on another node, or delete volumes and purge those in the trash; at \
+                     95 % no new replicas are placed in the pool",
                 ));
             }
             PoolState::Ready | PoolState::Pending | PoolState::Offline => {}

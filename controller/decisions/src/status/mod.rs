@@ -25,6 +25,7 @@ mod tenant;
 #[cfg(test)]
 mod tests;
 mod tombstone;
+mod trash;
 mod unknown_volumes;
 mod versions;
 mod volume;

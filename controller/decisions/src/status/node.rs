@@ -132,6 +132,7 @@ pub fn class(row: &Class) -> ClassDetails {
     class.spec.silence_timeout_ms = spec.timeouts.silence_ms;
     class.spec.request_timeout_ms = spec.timeouts.request_ms;
     class.spec.locality = spec.locality.then_some(Locality::BestEffort);
+    class.spec.keep_deleted_seconds = spec.keep_deleted;
     class.ceiling = row.ceiling.into();
     (class.volumes, class.revision) = (row.volumes, row.revision);
     class

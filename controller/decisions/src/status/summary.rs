@@ -67,12 +67,16 @@ pub fn volume_state_name(state: VolumeState) -> &'static str {
     }
 }
 
-pub(super) fn count_volumes(volumes: &[Volume], quiet: u64) -> BTreeMap<String, u64> {
+pub(super) fn count_volumes(
+    rows: &[volume::Volume],
+    volumes: &[Volume],
+    quiet: u64,
+) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     if quiet > 0 {
         counts.insert(volume_state_name(VolumeState::Healthy).to_owned(), quiet);
     }
-    for volume in volumes {
+    for (_, volume) in rows.iter().zip(volumes).filter(|(row, _)| !row.is_hidden()) {
         let word = volume_state_name(volume.state);
         *counts.entry(word.to_owned()).or_insert(0) += 1;
     }
@@ -156,5 +160,6 @@ pub(super) fn work(rows: &[volume::Volume], volumes: &[Volume]) -> Vec<String> {
             _ => {}
         }
     }
+    lines.extend(super::trash::work(rows));
     lines
 }

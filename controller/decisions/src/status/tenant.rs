@@ -29,7 +29,7 @@ pub fn tenant_status(cluster_id: String, rows: &[Volume], total: u64, observed: 
         controllers: Vec::new(),
         nodes: StatusNodes::default(),
         pools: Vec::new(),
-        volumes: summary::count_volumes(&volumes, total.saturating_sub(rows.len() as u64)),
+        volumes: summary::count_volumes(rows, &volumes, total.saturating_sub(rows.len() as u64)),
         work: summary::work(rows, &volumes),
     }
 }

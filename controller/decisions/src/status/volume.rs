@@ -50,6 +50,9 @@ pub fn volume_details(row: &volume::Volume, observed: &Observations) -> VolumeDe
     details.locality = locality::status(row, observed);
     details.checksums = super::checksums::status(row, observed);
     details.retired = row.deletion_deferred;
+    details.deleted = row.trash.as_deref().map(super::trash::deleted);
+    details.former_names.clone_from(&row.former_names);
+    details.target.clone_from(&row.target);
     details.effective_limits = row.ceiling.is_limited().then(|| row.effective_limits().into());
     let rules = details.rules.insert(PlacementRules::default());
     rules.pool.clone_from(&row.spec.pool);
@@ -324,10 +327,11 @@ fn replica_health(
             return (VolumeState::Deleting, blocking_reason(replicas, observed));
         }
         VolumePhase::Available if row.deletion_deferred && !row.unverified => {
-            return (
-                VolumeState::Deleting,
-                "the volume is deleted with its last snapshot".to_owned(),
-            );
+            let reason = match row.trash.as_deref().filter(|_| row.is_hidden()) {
+                Some(trash) => super::trash::reason(trash),
+                None => "the volume is deleted with its last snapshot".to_owned(),
+            };
+            return (VolumeState::Deleting, reason);
         }
         VolumePhase::Available => {}
     }

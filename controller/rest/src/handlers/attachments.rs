@@ -13,7 +13,7 @@ use stor_decisions::status;
 use super::volume_items::Items;
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, created, no_content, object, paginate, plan};
+use crate::response::{HandlerResult, created, dry_run, no_content, object, paginate};
 
 /// List attachments, optionally filtered by volume or node.
 #[utoipa::path(get, path = "/api/v1/attachments", operation_id = "attachments_list", tag = "attachments", params(ListParams),
@@ -84,7 +84,7 @@ pub(super) async fn create(
     Body(spec): Body<AttachmentSpec>,
 ) -> HandlerResult {
     match attach::attach(&ctx, &name, &spec, options.into()).await? {
-        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
+        Done::Planned(planned) => Ok(dry_run(&planned)),
         Done::Applied(outcome) => {
             let mut view = ctx.read_view().await?;
             let row = require_volume(&mut view, &name).await?;
@@ -104,7 +104,7 @@ pub(super) async fn delete(
     Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
     if let Done::Planned(planned) = attach::detach(&ctx, &name, &node, options.into()).await? {
-        return Ok(plan(planned.steps, planned.placement));
+        return Ok(dry_run(&planned));
     }
     let read_failed = |error| Failure::from(error).after_change();
     let mut view = ctx.read_view().await.map_err(read_failed)?;

@@ -78,7 +78,7 @@ pub(super) async fn succeed(
     if progress.previous.is_some() {
         // A rotation is already in progress, so this is a repeated request.
         return Ok(if options.dry_run {
-            plan(Vec::new(), Vec::new())
+            plan(Vec::new())
         } else {
             no_content()
         });
@@ -93,7 +93,7 @@ pub(super) async fn succeed(
         "keep trusting the current CA until `--finish`",
     ];
     let steps = steps.map(str::to_owned).to_vec();
-    Ok(plan(steps, Vec::new()))
+    Ok(plan(steps))
 }
 
 /// Describes everything that stops working when the previous CA is no longer trusted.
@@ -134,7 +134,7 @@ pub(super) async fn drop_former(
     if options.dry_run && progress.previous.is_some() {
         let mut steps = vec!["stop trusting the previous CA; its certificates become invalid".to_owned()];
         steps.extend(affected.into_iter().map(|one| format!("proceed although {one}")));
-        return Ok(plan(steps, Vec::new()));
+        return Ok(plan(steps));
     }
     let step = "stop trusting the previous CA".to_owned();
     let current_ca = known.into_iter().next().map(|one| one.certificate);

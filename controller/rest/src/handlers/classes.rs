@@ -16,10 +16,11 @@ use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::operations::volume_format::check_sector_size;
 use stor_decisions::placement::DEFAULT_REPLICAS;
 use stor_decisions::status;
+use stor_input::duration::MAX_KEEP_DELETED;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page, plan};
+use crate::response::{HandlerResult, change, created, no_content, object, page, plan_of};
 
 /// Maximum number of attempts for a change of a class that conflicts with concurrent ones.
 const MAX_CHANGE_ATTEMPTS: u32 = 8;
@@ -94,6 +95,11 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
     } else {
         check_replicas(spec.replicas)?
     };
+    if spec.keep_deleted_seconds > Some(MAX_KEEP_DELETED) {
+        return Err(Failure::invalid(format!(
+            "keep_deleted_seconds must be at most {MAX_KEEP_DELETED}"
+        )));
+    }
     let mut tags = spec.tags;
     tags.sort();
     Ok(StoredClassSpec {
@@ -109,6 +115,7 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
         checksums: spec.checksums.map(Checksums::is_on),
         timeouts: class_timeouts::check(spec.silence_timeout_ms, spec.request_timeout_ms)?,
         locality: spec.locality == Some(Locality::BestEffort),
+        keep_deleted: spec.keep_deleted_seconds.filter(|seconds| *seconds > 0),
     })
 }
 
@@ -138,6 +145,7 @@ pub(super) async fn set(
         changed.locality = update
             .locality
             .or(row.spec.locality.then_some(Locality::BestEffort));
+        changed.keep_deleted_seconds = update.keep_deleted_seconds.or(row.spec.keep_deleted);
         let spec = validate(changed)?;
         let changes = spec.changes_from(&row.spec);
         // The command replaces all settings, so it must not overwrite a concurrent change.
@@ -148,7 +156,7 @@ pub(super) async fn set(
         let reply = if options.dry_run {
             ctx.read_view().await?.check(&action).await?
         } else {
-            ctx.propose(action).await?
+            ctx.propose(action.clone()).await?
         };
         if matches!(reply, Err(Rejected::Revision { .. }))
             && expect.is_none()
@@ -157,12 +165,12 @@ pub(super) async fn set(
             attempts += 1;
             continue;
         }
-        reply?;
+        let outcome = reply?;
         if options.dry_run {
             let steps = changes
                 .iter()
                 .map(|change| format!("change {change} in class {name}"));
-            return Ok(plan(steps.collect(), Vec::new()));
+            return plan_of(&mut ctx.read_view().await?, (&action, &outcome), steps.collect()).await;
         }
         return show_class(&ctx, &name, StatusCode::OK)
             .await

@@ -93,7 +93,7 @@ pub(super) async fn delete(
         let steps = vec![format!(
             "remove controller {name} from the cluster; it cannot rejoin with the same id"
         )];
-        return Ok(plan(steps, Vec::new()));
+        return Ok(plan(steps));
     }
     if controller.id == ctx.cluster().raft.me().id {
         // A leader does not remove itself. It transfers leadership, and the new leader handles the retried
@@ -144,7 +144,7 @@ pub(super) async fn transfer_leader(
         } else {
             vec![format!("transfer leadership to controller {name}")]
         };
-        return Ok(plan(steps, Vec::new()));
+        return Ok(plan(steps));
     }
     // The controller already leads, possibly because of an earlier attempt of this request.
     if controller.role == ControllerRole::Leader {

@@ -46,6 +46,7 @@ mod targets;
 mod tenants;
 mod tokens;
 mod transfers;
+mod trash;
 mod volume_backups;
 mod volume_delete;
 mod volume_items;
@@ -113,6 +114,11 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(scrubs::cancel), Operator, OwnObjects)
         .route(endpoint!(scrubs::acknowledge), Operator, OwnObjects)
         .route(endpoint!(volume_delete::retire), Operator, OwnObjects)
+        .route(endpoint!(trash::list), Viewer, OwnObjects)
+        .route(endpoint!(trash::get), Viewer, OwnObjects)
+        .route(endpoint!(trash::undelete), Operator, OwnObjects)
+        .route(endpoint!(trash::purge), Operator, OwnObjects)
+        .route(endpoint!(volume_update::rename), Operator, OwnObjects)
         .route(endpoint!(volume_protection::protect), Operator, OwnObjects)
         .route(endpoint!(volume_protection::unprotect), Operator, OwnObjects)
         .route(endpoint!(volume_delete::tombstones), Viewer, NoTenants)

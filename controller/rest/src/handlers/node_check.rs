@@ -24,7 +24,7 @@ pub(super) async fn check(
 ) -> HandlerResult {
     if options.dry_run {
         node_check::require_node(&mut ctx.read_view().await?, &name).await?;
-        return Ok(plan(vec![format!("check node {name}")], Vec::new()));
+        return Ok(plan(vec![format!("check node {name}")]));
     }
     Ok(Json(node_check::check(&ctx, &name).await?).into_response())
 }

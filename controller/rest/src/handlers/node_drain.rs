@@ -16,7 +16,7 @@ use stor_decisions::placement::evacuation;
 use super::nodes::show_node;
 use crate::extract::{MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, plan};
+use crate::response::{HandlerResult, plan_with_loss};
 
 /// Drain a node.
 ///
@@ -96,7 +96,8 @@ async fn evacuate(
                 one.name, one.reason
             ),
         }));
-        return Ok(plan(steps, Vec::new()));
+        let loss = format!("The replicas on node {name} will be given up, and rebuilt from the others.");
+        return Ok(plan_with_loss(steps, lost.then_some(loss)));
     }
     let action = Action::EvacuateNode(EvacuateNode {
         name: name.clone(),

@@ -4,7 +4,7 @@
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use stor_api::name::MAX_NAME;
-use stor_api::objects::Plan;
+use stor_api::objects::PlanDetails;
 use stor_api::problem::CONTENT_TYPE;
 use utoipa::OpenApi;
 
@@ -34,7 +34,7 @@ const NAME_FIELDS: [&str; 12] = [
 
 #[derive(OpenApi)]
 #[openapi(
-    components(schemas(Plan)),
+    components(schemas(PlanDetails)),
     info(
         title = "Stor",
         description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::extract::{Body, ListParams, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, no_content, paginate, plan};
+use crate::response::{HandlerResult, no_content, paginate, plan_with_loss};
 
 /// Maximum number of orphan names in one request.
 const MAX_NAMES: usize = 10_000;
@@ -99,7 +99,11 @@ pub(super) async fn remove(
             .names
             .iter()
             .map(|name| format!("remove {name} from pool {pool} on {node}"));
-        return Ok(plan(steps.collect(), Vec::new()));
+        let loss = format!(
+            "The data of {} will be deleted for good.",
+            removal.names.join(", ")
+        );
+        return Ok(plan_with_loss(steps.collect(), Some(loss)));
     }
     let change = format!("remove {} from pool {pool} on {node}", removal.names.join(", "));
     ctx.audit(&change).await?;

@@ -22,7 +22,7 @@ use super::pool_backing::{self, Disks};
 use super::pools::show_pool;
 use crate::extract::{Body, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, plan};
+use crate::response::{HandlerResult, plan_with_loss};
 
 /// Replace the storage of a failed pool and rebuild its replicas immediately.
 ///
@@ -94,7 +94,8 @@ pub(super) async fn replace(
                 .iter()
                 .map(|volume| format!("rebuild the replica of volume {}", volume.name)),
         );
-        return Ok(plan(steps, Vec::new()));
+        let loss = format!("The replicas on the old storage of pool {name} on {node} will be given up.");
+        return Ok(plan_with_loss(steps, (!volumes.is_empty()).then_some(loss)));
     }
     ctx.propose(action).await?.map_err(explain_rejection)?;
     let response = show_pool(&ctx, &name, &node, StatusCode::ACCEPTED).await;

@@ -52,7 +52,7 @@ pub(super) async fn start(
     ctx.read_view().await?.check(&action).await??;
     let state = state(&ctx).await?;
     if options.dry_run {
-        return Ok(plan(state.planned.iter().map(step).collect(), Vec::new()));
+        return Ok(plan(state.planned.iter().map(step).collect()));
     }
     if state.planned.is_empty() && !state.running {
         return Ok(Json(state).into_response());

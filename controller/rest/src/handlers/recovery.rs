@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::extract::{Body, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, object, plan};
+use crate::response::{HandlerResult, object, plan_with_loss};
 
 /// How long an adoption waits for the nodes to report the replicas of a volume that was just locked.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,7 +147,10 @@ async fn adopt_older(
             format!("adopt volume {name} from its replica on {node}, and rebuild the other replicas from it"),
             format!("{force_note}risk data loss: {loss}"),
         ];
-        return Ok(plan(steps, Vec::new()));
+        return Ok(plan_with_loss(
+            steps,
+            Some(format!("Volume {name} will lose its later writes.")),
+        ));
     }
     if !force {
         return Err(
@@ -254,7 +257,8 @@ async fn apply_adoption(
             };
             format!("{force_note}risk losing writes that are stored only on other replicas: {risk}")
         }));
-        return Ok(plan(steps, Vec::new()));
+        let loss = "Data stored only on other replicas will be lost.".to_owned();
+        return Ok(plan_with_loss(steps, (!risks.is_empty()).then_some(loss)));
     }
     if !risks.is_empty() && !force {
         let detail = format!(

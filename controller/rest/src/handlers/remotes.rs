@@ -12,7 +12,7 @@ use stor_decisions::status;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, paginate, plan};
+use crate::response::{HandlerResult, change, created, dry_run, no_content, object, paginate};
 
 /// List remotes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/remotes", operation_id = "remotes_list", tag = "remotes", params(ListParams),
@@ -59,7 +59,7 @@ pub(super) async fn create(
 ) -> HandlerResult {
     let name = request.name.clone();
     match remote::create(&ctx, request, options.into()).await? {
-        (Done::Planned(planned), _) => Ok(plan(planned.steps, planned.placement)),
+        (Done::Planned(planned), _) => Ok(dry_run(&planned)),
         (Done::Applied(outcome), warning) => show(&ctx, &name, created(&outcome), warning)
             .await
             .map_err(Failure::after_change),
@@ -78,7 +78,7 @@ pub(super) async fn set(
     Body(request): Body<RemoteChange>,
 ) -> HandlerResult {
     match remote::change(&ctx, &name, request, expect, options.into()).await? {
-        (Done::Planned(planned), _) => Ok(plan(planned.steps, planned.placement)),
+        (Done::Planned(planned), _) => Ok(dry_run(&planned)),
         (Done::Applied(_), warning) => show(&ctx, &name, StatusCode::OK, warning)
             .await
             .map_err(Failure::after_change),

@@ -13,7 +13,7 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{
     self, CreateSnapshots, DeleteSnapshot, MAX_GROUP_SIZE, NewSnapshot, SnapshotFilter,
 };
-use stor_catalogue::{Action, Outcome, volume};
+use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_snapshot;
 use stor_cluster::operations::lookup::require_volume;
@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page, plan};
+use crate::response::{HandlerResult, change, created, no_content, object, page, plan_of};
 
 async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<SnapshotDetails>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
@@ -131,21 +131,17 @@ pub(super) async fn create(
         freeze: spec.freeze,
     });
     if options.dry_run {
-        let steps = match view.check(&action).await?? {
-            Outcome::Unchanged => Vec::new(),
-            Outcome::Created | Outcome::Changed | Outcome::Row(_) => {
-                let step = |one: &stor_api::objects::SnapshotSpec| {
-                    let freeze = if spec.freeze {
-                        " with its file system frozen"
-                    } else {
-                        ""
-                    };
-                    format!("create snapshot {}@{}{freeze}", one.volume, one.name)
-                };
-                spec.snapshots.iter().map(step).collect()
-            }
+        let outcome = view.check(&action).await??;
+        let freeze = if spec.freeze {
+            " with its file system frozen"
+        } else {
+            ""
         };
-        return Ok(plan(steps, Vec::new()));
+        let steps = spec
+            .snapshots
+            .iter()
+            .map(|one| format!("create snapshot {}@{}{freeze}", one.volume, one.name));
+        return plan_of(&mut view, (&action, &outcome), steps.collect()).await;
     }
     drop(view);
     let outcome = ctx.propose(action).await??;

@@ -11,7 +11,7 @@ use stor_cluster::cluster::Context;
 use stor_cluster::operations::{Done, transfer};
 
 use crate::extract::{Body, MutationOptions, NoParams, Params, PathParams};
-use crate::response::{HandlerResult, created, no_content, plan};
+use crate::response::{HandlerResult, created, dry_run, no_content};
 
 /// Binary data.
 #[derive(utoipa::ToSchema)]
@@ -49,7 +49,7 @@ async fn show(ctx: &Context, id: &str, status: StatusCode) -> HandlerResult {
 
 async fn respond(ctx: &Context, id: &str, result: Done) -> HandlerResult {
     match result {
-        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
+        Done::Planned(planned) => Ok(dry_run(&planned)),
         Done::Applied(outcome) => show(ctx, id, created(&outcome)).await,
     }
 }

@@ -19,7 +19,7 @@ use stor_decisions::status;
 use crate::auth::authorize::{Authorized, Requirement};
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams, flag};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, page, plan};
+use crate::response::{HandlerResult, change, dry_run, page};
 
 /// The remote, the volume name and the backup name.
 type BackupPath = (String, String, String);
@@ -76,7 +76,7 @@ fn require_admin_for_catalogue(volume: &str, caller: Authorized) -> Result<(), F
 
 fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
     match queued {
-        Queued::Planned(planned) => plan(planned.steps, planned.placement),
+        Queued::Planned(planned) => dry_run(&planned),
         Queued::Job(job, outcome) => {
             let code = if outcome == Outcome::Unchanged {
                 StatusCode::OK

@@ -1,25 +1,27 @@
 //! Handlers for deleting volumes and listing their tombstones.
 //!
 //! Without force, a volume disappears when all its nodes have removed their replicas. With force, it
-//! disappears immediately and its name becomes free; tombstones record what each node still has to remove.
+//! disappears immediately and its name becomes free; tombstones record what each node still has to remove. A volume
+//! that goes to the trash disappears immediately too.
 
 use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde::Deserialize;
-use stor_api::objects::{Deletion, Page, Tombstone, VolumeDetails};
+use stor_api::objects::{Attachment, ConsequenceKind, Deletion, Page, PlanDetails, Tombstone, VolumeDetails};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::attachment::Purpose;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::volume::{
-    DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, ForcedDelete, Volume,
+    DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, ForcedDelete, Volume, WithSnapshots,
 };
-use stor_catalogue::{Action, Rejected, replica};
+use stor_catalogue::{Action, Outcome, Rejected, replica};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::require_volume;
+use stor_cluster::operations::{attach, consequences, trash};
 use stor_decisions::recovery;
 use stor_decisions::status;
 use stor_replication::volume_row::Rejection;
@@ -27,7 +29,7 @@ use stor_replication::volume_row::Rejection;
 use super::volumes::show_volume;
 use crate::extract::{IfMatch, ListParams, MutationOptions, Params, PathParams, flag};
 use crate::problem::{Failure, NOT_FOUND};
-use crate::response::{HandlerResult, change, no_content, paginate, plan};
+use crate::response::{HandlerResult, change, dry_run, no_content, paginate, plan_of};
 
 /// Maximum attempts of a forced delete when the view changes between the read and the proposal.
 const MAX_ATTEMPTS: u32 = 8;
@@ -51,16 +53,25 @@ pub(super) struct DeleteOptions {
     snapshots: bool,
 }
 
-/// Returns the command, and the dry-run steps for the snapshots that it deletes.
+/// A request to delete a volume.
+pub(super) struct Request {
+    pub(super) name: String,
+    pub(super) expect: Option<u64>,
+    pub(super) options: MutationOptions,
+    pub(super) with_snapshots: bool,
+    /// The volume is in the trash, and leaves it for good.
+    pub(super) is_purge: bool,
+}
+
+/// Returns the command that deletes the volume for good, and the dry-run steps for the snapshots that it deletes.
 async fn draft(
     view: &mut ReadView,
     row: &Volume,
-    options: DeleteOptions,
-    expect: Option<u64>,
+    request: &Request,
     absent: bool,
 ) -> Result<(Action, Vec<String>), Failure> {
     let mut steps = Vec::new();
-    if options.snapshots {
+    if request.with_snapshots {
         let all = snapshot::snapshots(view.rows(), SnapshotFilter::Volume(row.row.volume)).await?;
         steps.extend(
             all.iter()
@@ -68,28 +79,47 @@ async fn draft(
                 .map(|one| format!("delete snapshot {}", one.full_name())),
         );
     }
-    let (name, force) = (row.name.clone(), options.force.then(|| forced(row, view)));
-    if steps.is_empty() {
-        return Ok((
-            Action::DeleteVolume(DeleteVolume {
-                name,
-                expect,
-                absent,
-                force,
-            }),
-            steps,
-        ));
-    }
-    let action = Action::DeleteVolumeAndSnapshots(DeleteVolumeAndSnapshots {
-        name,
-        expect,
-        absent,
-        force,
-    });
+    let (name, expect) = (row.name.clone(), request.expect);
+    let force = request.options.force.then(|| forced(row, view));
+    let action = if steps.is_empty() {
+        Action::DeleteVolume(DeleteVolume {
+            name,
+            expect,
+            absent,
+            force,
+        })
+    } else {
+        Action::DeleteVolumeAndSnapshots(DeleteVolumeAndSnapshots {
+            name,
+            expect,
+            absent,
+            force,
+        })
+    };
     Ok((action, steps))
 }
 
+/// Returns the command that moves the volume to the trash instead, if it goes there.
+async fn draft_trash(
+    view: &mut ReadView,
+    row: &Volume,
+    request: &Request,
+) -> Result<Option<Action>, Failure> {
+    let snapshots = match (request.is_purge, request.with_snapshots) {
+        (true, _) => return Ok(None),
+        (false, true) => WithSnapshots::Delete,
+        (false, false) => WithSnapshots::Refuse,
+    };
+    Ok(trash::draft_deletion(view, row, request.expect, snapshots).await?)
+}
+
+fn trash_step(row: &Volume) -> String {
+    format!("move volume {} to the trash", row.name)
+}
+
 /// Delete a detached volume.
+///
+/// If its class or its property `stor/keep-deleted` says so, the volume is moved to the trash.
 ///
 /// With `force`, the volume is deleted immediately, without waiting for its nodes. It may then also be
 /// attached on an offline node, whose engine is fenced.
@@ -103,33 +133,55 @@ pub(super) async fn delete(
     Params(options): Params<DeleteOptions>,
     IfMatch(expect): IfMatch,
 ) -> HandlerResult {
-    if options.force {
-        return force_delete(&ctx, name, options, expect).await;
+    let DeleteOptions {
+        dry_run,
+        force,
+        snapshots,
+    } = options;
+    let request = Request {
+        name,
+        expect,
+        options: MutationOptions { dry_run, force },
+        with_snapshots: snapshots,
+        is_purge: false,
+    };
+    remove(&ctx, &request).await
+}
+
+pub(super) async fn remove(ctx: &Context, request: &Request) -> HandlerResult {
+    if request.options.force {
+        return force_delete(ctx, request).await;
     }
-    let mut view = ctx.read_view().await?;
-    let row = require_volume(&mut view, &name).await?;
+    let (name, mut view) = (&request.name, ctx.read_view().await?);
+    let row = require_volume(&mut view, name).await?;
     let no_data = super::recovery::has_no_data(&mut view, &row).await?;
     if !no_data {
         reject_if_catalogue_stale(&row, &view)?;
     }
-    let (action, mut steps) = draft(&mut view, &row, options, expect, no_data).await?;
+    let (action, steps) =
+        if let Some(action) = draft_trash(&mut view, &row, request).await?.filter(|_| !no_data) {
+            (action, vec![trash_step(&row)])
+        } else {
+            let (action, mut steps) = draft(&mut view, &row, request, no_data).await?;
+            steps.extend(row.row.replicas.values().map(|member| {
+                let wait = if view.observations.online(&member.node) {
+                    ""
+                } else {
+                    ", as soon as it is connected"
+                };
+                format!("remove the replica on node {}{wait}", member.node)
+            }));
+            (action, steps)
+        };
     let explain = |rejection| explain(rejection, !no_data && is_attached(&row));
-    if options.dry_run {
+    if request.options.dry_run {
         view.check(&action).await?.map_err(explain)?;
-        steps.extend(row.row.replicas.values().map(|member| {
-            let wait = if view.observations.online(&member.node) {
-                ""
-            } else {
-                ", as soon as it is connected"
-            };
-            format!("remove the replica on node {}{wait}", member.node)
-        }));
-        return Ok(plan(steps, Vec::new()));
+        return plan_of(&mut view, (&action, &Outcome::Changed), steps).await;
     }
     drop(view);
     ctx.propose(action).await?.map_err(explain)?;
     // The volume may already be deleted.
-    match show_volume(&ctx, &name, StatusCode::ACCEPTED).await {
+    match show_volume(ctx, name, StatusCode::ACCEPTED).await {
         Err(failure) if failure.code() == NOT_FOUND => Ok(no_content()),
         response => response.map_err(Failure::after_change),
     }
@@ -177,6 +229,7 @@ pub(super) async fn retire(
     if !no_data {
         reject_if_catalogue_stale(&row, &view)?;
     }
+    let trash = trash::draft_deletion(&mut view, &row, expect, WithSnapshots::Keep).await?;
     drop(view);
     let step = format!("delete volume {name} as soon as it has no snapshots");
     let action = if no_data {
@@ -188,48 +241,62 @@ pub(super) async fn retire(
             force,
         })
     } else {
-        Action::DeferVolumeDeletion(DeferVolumeDeletion { name, expect })
+        trash.unwrap_or(Action::DeferVolumeDeletion(DeferVolumeDeletion { name, expect }))
     };
     change(&ctx, options, action, step, async |_| Ok(no_content())).await
 }
 
-async fn force_delete(
-    ctx: &Context,
-    name: String,
-    options: DeleteOptions,
-    expect: Option<u64>,
-) -> HandlerResult {
+async fn force_delete(ctx: &Context, request: &Request) -> HandlerResult {
+    let name = &request.name;
     for _ in 0..MAX_ATTEMPTS {
         let mut view = ctx.read_view().await?;
-        let row = require_volume(&mut view, &name).await?;
+        let row = require_volume(&mut view, name).await?;
         reject_if_catalogue_stale(&row, &view)?;
         // Do not advise a detach if the deletion would be rejected anyway.
         if !row.protected && row.target.is_none() {
             reject_if_attached(&row, &view)?;
         }
-        let (action, snapshot_steps) = draft(&mut view, &row, options, expect, false).await?;
-        if options.dry_run {
-            view.check(&action)
+        let (mut action, snapshot_steps) = draft(&mut view, &row, request, false).await?;
+        let trash = draft_trash(&mut view, &row, request).await?;
+        if request.options.dry_run || trash.is_some() {
+            // The trash takes only a detached volume. This command has the same guards, apart from that one.
+            let checked = trash.as_ref().filter(|_| !is_attached(&row)).unwrap_or(&action);
+            view.check(checked)
                 .await?
                 .map_err(|rejection| explain(rejection, false))?;
-            return Ok(plan([snapshot_steps, steps(&row, &view)].concat(), Vec::new()));
+        }
+        let attachments = status::user_attachments(&row, &view.observations);
+        if request.options.dry_run {
+            let fence =
+                |one: &Attachment| format!("detach the volume from node {} and fence its engine", one.node);
+            let steps = match &trash {
+                Some(_) => attachments.iter().map(fence).chain([trash_step(&row)]).collect(),
+                None => [
+                    snapshot_steps,
+                    attachments.iter().map(fence).collect(),
+                    removals(&row, &view),
+                ]
+                .concat(),
+            };
+            let change = (trash.as_ref().unwrap_or(&action), &Outcome::Changed);
+            let mut plan =
+                consequences::complete(&mut view, change, PlanDetails::new(steps, Vec::new())).await?;
+            let fencing = attachments.iter().map(consequences::fencing_message);
+            plan.consequences
+                .extend(fencing.map(|message| ConsequenceKind::InterruptsIo.because(message)));
+            return Ok(dry_run(&plan));
         }
         drop(view);
-        match ctx.propose(action).await? {
-            Ok(_) => {
-                let mut view = ctx.read_view().await?;
-                let pending = replica::tombstones(view.rows(), None).await?;
-                let deletion = Deletion {
-                    name,
-                    id: row.row.volume.to_string(),
-                    left_behind: pending
-                        .iter()
-                        .filter(|tombstone| tombstone.volume == row.row.volume)
-                        .map(|tombstone| status::tombstone(tombstone, &view.observations))
-                        .collect(),
-                };
-                return Ok(Json(deletion).into_response());
+        if let Some(Action::TrashVolume(mut args)) = trash {
+            // The secondaries first, so that none of them is promoted.
+            for attachment in attachments.iter().rev() {
+                attach::detach(ctx, name, &attachment.node, request.options.into()).await?;
+                args.expect = None;
             }
+            action = Action::TrashVolume(args);
+        }
+        match ctx.propose(action).await? {
+            Ok(_) => return left_behind(ctx, &row).await,
             Err(Rejected::View {
                 rejection: Rejection::ViewChanged { .. },
                 ..
@@ -242,6 +309,22 @@ async fn force_delete(
         format!("the state of volume {name} keeps changing concurrently"),
     )
     .remedy("retry the request"))
+}
+
+/// The response to a forced deletion.
+async fn left_behind(ctx: &Context, row: &Volume) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let pending = replica::tombstones(view.rows(), None).await?;
+    let deletion = Deletion {
+        name: row.name.clone(),
+        id: row.row.volume.to_string(),
+        left_behind: pending
+            .iter()
+            .filter(|tombstone| tombstone.volume == row.row.volume)
+            .map(|tombstone| status::tombstone(tombstone, &view.observations))
+            .collect(),
+    };
+    Ok(Json(deletion).into_response())
 }
 
 /// Rejects the deletion, even with force, of a volume whose data may be newer than the catalogue.
@@ -281,15 +364,9 @@ fn forced(row: &Volume, view: &ReadView) -> ForcedDelete {
     }
 }
 
-/// Returns the dry-run steps of a forced delete.
-fn steps(row: &Volume, view: &ReadView) -> Vec<String> {
+/// Returns the dry-run steps of a forced delete for the replicas.
+fn removals(row: &Volume, view: &ReadView) -> Vec<String> {
     let mut steps = Vec::new();
-    for attachment in status::user_attachments(row, &view.observations) {
-        steps.push(format!(
-            "detach the volume from node {} and fence its engine",
-            attachment.node
-        ));
-    }
     for replica in status::replicas(row, &view.observations) {
         let node = &replica.node;
         if view.observations.online(node) {

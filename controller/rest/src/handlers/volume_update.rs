@@ -2,16 +2,17 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ChecksumChange, ReplicaCountChange, VolumeChange, VolumeDetails};
+use stor_api::objects::{ChecksumChange, ReplicaCountChange, VolumeChange, VolumeDetails, VolumeName};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::checksums::SetChecksums;
 use stor_catalogue::volume::CancelResize;
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::{checksums, replica_count, volume_update};
+use stor_cluster::operations::{checksums, replica_count, trash, volume_update};
 
 use super::volumes::{respond, show_volume};
-use crate::extract::{Body, IfMatch, MutationOptions, Params, PathParams};
+use crate::extract::{Body, IfMatch, MutationOptions, ObjectChange, Params, PathParams};
+use crate::problem::Failure;
 use crate::response::{self, HandlerResult};
 
 /// Change one aspect of a volume: its size (growth only), minimum in-sync replicas, properties, limits or
@@ -95,4 +96,23 @@ pub(super) async fn set_checksums(
     };
     let result = checksums::set(&ctx, change, options.into()).await?;
     respond(&ctx, &name, result, |_| StatusCode::ACCEPTED).await
+}
+
+/// Rename a detached volume. Its snapshots, schedules and backups follow it.
+///
+/// A volume that Kubernetes, LINSTOR's API, a target or a mirror knows by its name is refused.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/rename", operation_id = "volumes_rename", tag = "volumes",
+    params(("volume" = String, Path), MutationOptions), request_body = VolumeName,
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+pub(super) async fn rename(request: ObjectChange, Body(body): Body<VolumeName>) -> HandlerResult {
+    let ObjectChange { ctx, name, .. } = &request;
+    let new = body
+        .name
+        .ok_or_else(|| Failure::invalid("invalid request body: missing field `name`"))?;
+    let args = trash::draft_rename(&mut ctx.read_view().await?, name, new.clone(), request.expect).await?;
+    let step = format!("rename volume {name} to {new}, with its snapshots and schedules");
+    response::change(ctx, request.options, Action::RenameVolume(args), step, |_| {
+        show_volume(ctx, &new, StatusCode::OK)
+    })
+    .await
 }

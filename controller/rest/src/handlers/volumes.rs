@@ -17,13 +17,13 @@ use super::volume_items::Items;
 use crate::backup_coverage::{Coverage, last_backup_time, needs_backups};
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, created, object, page, paginate, plan};
+use crate::response::{HandlerResult, created, dry_run, object, page, paginate};
 
 /// Number of volumes that a filtered list loads at a time, until its page is full.
 const FILTER_BATCH: u64 = 500;
 
 /// List volumes, sorted by name. With `node`, lists only volumes with a replica or an attachment on that
-/// node.
+/// node. Volumes in the trash have their own list.
 #[utoipa::path(get, path = "/api/v1/volumes", operation_id = "volumes_list", tag = "volumes",
     params(ListParams, ("no_backup_within" = Option<String>, Query,
         description = "Return only volumes without a backup of data from this period, such as `24h`. Omits standbys.")),
@@ -57,6 +57,7 @@ pub(super) async fn list(
         let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
         items.extend(
             rows.iter()
+                .filter(|row| !row.is_hidden())
                 .map(|row| coverage.details(row, &view.observations))
                 .filter(is_wanted),
         );
@@ -105,7 +106,7 @@ pub(super) async fn respond(
     status: fn(&Outcome) -> StatusCode,
 ) -> HandlerResult {
     match result {
-        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
+        Done::Planned(planned) => Ok(dry_run(&planned)),
         Done::Applied(outcome) => show_volume(ctx, name, status(&outcome)).await,
     }
 }

@@ -81,7 +81,7 @@ pub(super) async fn send_test(
     let row = require(&ctx, &name).await?;
     let step = format!("send a test message to webhook {name}");
     if options.dry_run {
-        return Ok(plan(vec![step], Vec::new()));
+        return Ok(plan(vec![step]));
     }
     let id = cluster::cluster_id(ctx.read_view().await?.rows())
         .await?

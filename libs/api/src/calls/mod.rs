@@ -9,7 +9,7 @@ pub use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::objects::Plan;
+use crate::objects::{Plan, PlanDetails};
 
 mod access;
 mod annotation;
@@ -72,6 +72,11 @@ impl<R> Call<R> {
     /// The call that checks this one and describes what it would do, without changing anything.
     pub fn dry_run(self) -> Call<Plan> {
         self.flag("dry_run", true).returning()
+    }
+
+    /// Like [`Self::dry_run`], with the consequences.
+    pub fn plan(self) -> Call<PlanDetails> {
+        self.dry_run().returning()
     }
 
     /// Sets the body.

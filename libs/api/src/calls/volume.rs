@@ -4,7 +4,7 @@ use super::{Call, Method};
 use crate::objects::{
     AdoptionRequest, Attachment, AttachmentSpec, ChecksumChange, Checksums, ClassChange, ClassDetails,
     ClassRequest, Limits, Plan, Rekey, ReplicaCountChange, ReplicaSpec, ScrubSpec, Volume, VolumeChange,
-    VolumeDetails, VolumeRequest,
+    VolumeDetails, VolumeName, VolumeRequest,
 };
 use crate::transfer::{ExportRequest, ImportRequest, ImportSummary, Transfer};
 
@@ -59,6 +59,26 @@ pub fn delete_volume_and_snapshots(name: &str, force: bool) -> Call<()> {
 /// Marks a volume for deletion but keeps its snapshots. The volume is deleted with its last snapshot.
 pub fn retire_volume(name: &str) -> Call<()> {
     Call::new(Method::POST, &["volumes", name, "retire"])
+}
+
+/// Takes a volume out of the trash, under the name that it had or under `name`. `volume` is its former name, its
+/// name in the trash or its ID. Only with the ID can the call be repeated.
+pub fn undelete_volume(volume: &str, name: Option<&str>) -> Call<VolumeDetails> {
+    Call::new(Method::POST, &["trash", volume, "undelete"])
+        .body(&VolumeName::new(name))
+        .returning()
+}
+
+/// Starts to delete a volume in the trash and its snapshots for good. `force` is that of [`delete_volume`].
+pub fn purge_volume(volume: &str, force: bool) -> Call<()> {
+    Call::new(Method::DELETE, &["trash", volume]).flag("force", force)
+}
+
+/// Renames a detached volume.
+pub fn rename_volume(volume: &str, name: &str) -> Call<VolumeDetails> {
+    Call::new(Method::POST, &["volumes", volume, "rename"])
+        .body(&VolumeName::new(Some(name)))
+        .returning()
 }
 
 /// Sets or lifts the protection of a volume against deletion and rollback.

@@ -305,6 +305,16 @@ impl Client {
         .await
     }
 
+    /// Lists the volumes in the trash.
+    pub async fn deleted_volumes(&self, filter: &Filter) -> Result<Vec<VolumeDetails>, Error> {
+        self.list("/api/v1/trash", filter).await
+    }
+
+    /// Gets a volume in the trash by its former name, its name in the trash or its ID.
+    pub async fn deleted_volume(&self, volume: &str) -> Result<VolumeDetails, Error> {
+        self.get(&format!("/api/v1/trash/{}", segment(volume))).await
+    }
+
     /// Like [`Client::volume`], with the volume's format.
     pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, Error> {
         self.get(&format!("/api/v1/volumes/{}", segment(name))).await

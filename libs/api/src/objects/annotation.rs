@@ -24,3 +24,11 @@ pub struct Annotation {
     /// Index of the log entry that last changed the annotation.
     pub revision: u64,
 }
+
+/// Whether the annotation of a volume is the record of a LINSTOR resource definition. Other clients store their own
+/// documents there.
+pub fn is_linstor_definition(value: &serde_json::Value) -> bool {
+    ["outlives_volume", "volume_props"]
+        .iter()
+        .all(|key| value.get(key).is_some())
+}

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    ChecksumStatus, Checksums, ClassSpec, LastBackup, Limits, Locality, LocalityStatus, Volume,
-    VolumeAdoption, VolumeSpec,
+    ChecksumStatus, Checksums, ClassSpec, DeletedVolume, LastBackup, Limits, Locality, LocalityStatus,
+    Volume, VolumeAdoption, VolumeSpec,
 };
 
 /// The sector size of a volume that requests none.
@@ -164,6 +164,18 @@ pub struct VolumeDetails {
     /// The placement rules that were given for the volume itself. An older controller omits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<PlacementRules>,
+    /// The settings of its class that have changed since the volume got them, such as `replicas` or `pool`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outdated_rules: Vec<String>,
+    /// The iSCSI or NVMe/TCP target that exports the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Present if the volume is in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<DeletedVolume>,
+    /// The names that the volume had before, oldest first. Its earlier backups are stored under them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_names: Vec<String>,
 }
 
 /// The placement rules of a volume, without those of its class.
@@ -208,6 +220,10 @@ impl VolumeDetails {
             restore_incomplete: false,
             effective_limits: None,
             rules: None,
+            outdated_rules: Vec::new(),
+            target: None,
+            deleted: None,
+            former_names: Vec::new(),
         }
     }
 
@@ -342,6 +358,9 @@ pub struct ClassRequest {
     /// Checksums of new volumes. Default: on if the whole cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<Checksums>,
+    /// Seconds for which a deleted volume and its snapshots stay in the trash. Default: 0, which deletes them at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_seconds: Option<u64>,
 }
 
 impl From<ClassSpec> for ClassRequest {
@@ -360,6 +379,7 @@ impl From<ClassSpec> for ClassRequest {
             request_timeout_ms: None,
             locality: None,
             checksums: None,
+            keep_deleted_seconds: None,
         }
     }
 }

@@ -66,6 +66,9 @@ pub struct ClassChange {
     /// Whether a replica moves to the node that uses the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locality: Option<Locality>,
+    /// Seconds for which a volume that is deleted from now on stays in the trash. 0 deletes it at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_seconds: Option<u64>,
 }
 
 /// Wraps a field that is present in `Some`, which distinguishes null from an absent field.

@@ -178,7 +178,12 @@ pub fn retention_time(new: &Description, other: &Description) -> Option<i64> {
     let run = new.run.as_ref()?;
     let is_same_branch = new.branch() == other.branch();
     let is_related = if is_same_branch {
-        (&new.backup.volume, new.lineage.is_aside) == (&other.backup.volume, other.lineage.is_aside)
+        // The volume may have been renamed since an earlier run.
+        let is_own = other
+            .run
+            .as_ref()
+            .is_some_and(|own| own.schedule_id == run.schedule_id);
+        new.lineage.is_aside == other.lineage.is_aside && (is_own || new.backup.volume == other.backup.volume)
     } else {
         !new.lineage.is_aside && !other.lineage.is_aside && new.descends_from(other)
     };

@@ -101,6 +101,8 @@ pub enum Type {
     Rate,
     /// A duration in milliseconds.
     Millis,
+    /// The time for which a deleted volume is kept, in seconds.
+    KeepDeleted,
     /// A list whose order does not matter.
     Set,
     /// Keys with their values.

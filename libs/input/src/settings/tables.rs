@@ -4,8 +4,8 @@ use stor_name::TransportKind;
 
 use super::Rule::{Fixed, Later, Local, Rising};
 use super::Type::{
-    self, Checked, Choice, Count, Factor, Flag, Millis, Properties, Rate, SectorSize, Set, Size, Switch,
-    Text, VolumeSize,
+    self, Checked, Choice, Count, Factor, Flag, KeepDeleted, Millis, Properties, Rate, SectorSize, Set, Size,
+    Switch, Text, VolumeSize,
 };
 use super::{Kind, Setting, setting};
 use crate::name;
@@ -135,6 +135,13 @@ pub(super) const CLASS: &[Setting] = &[
     setting("request_timeout", Millis)
         .at("request_timeout_ms")
         .or("10000"),
+    setting("keep_deleted", KeepDeleted)
+        .at("keep_deleted_seconds")
+        .form(
+            "--keep-deleted",
+            "Keep deleted volumes in the trash for",
+            "no time; for example 7d",
+        ),
     MAX_IOPS,
     MAX_BANDWIDTH,
 ];

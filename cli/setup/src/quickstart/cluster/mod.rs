@@ -146,6 +146,7 @@ impl Cluster {
             dry_run: false,
             yes: true,
             no_wait: false,
+            is_confirmed: std::sync::Arc::new(true.into()),
         }
     }
 

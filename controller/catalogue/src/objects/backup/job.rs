@@ -345,7 +345,7 @@ impl Apply<'_> {
         }
         let latest = SnapshotId(backup.snapshot_id);
         let volume = volume::volume(self.conn, VolumeId(backup.volume_id)).await?;
-        let is_deleted = volume.is_some_and(|volume| volume.deletion_deferred);
+        let is_deleted = volume.is_some_and(|volume| volume.deletion_deferred && volume.trash.is_none());
         for snapshot in schedule::series_of(self.conn, latest).await? {
             // After a catalogue restore, a snapshot that is marked as failed may be complete.
             let is_useless = snapshot.id == latest && !succeeded && snapshot.content != Content::Uncertain;
@@ -356,16 +356,23 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Deletes the snapshots that would otherwise keep a deleted volume for ever: those kept for incremental
-    /// backups, and those of the schedule that the volume joined through its property.
-    pub(crate) async fn release_scheduled_snapshots(&mut self, volume: &Volume) -> ApplyResult<()> {
-        if self.feature_version < BACKUPS {
-            return Ok(());
-        }
+    /// The snapshots that would keep a deleted volume for ever: those kept for incremental backups, and those of the
+    /// schedule that the volume joined through its property.
+    pub(crate) async fn disposable_snapshots(&mut self, volume: &Volume) -> ApplyResult<Vec<SnapshotId>> {
         let values = (volume.row.volume, volume.properties.get(SCHEDULE_PROPERTY));
         let ids: Vec<String> = query(DISPOSABLE_SNAPSHOTS, values).values(self.conn).await?;
-        for id in ids.iter().filter_map(|id| id.parse().ok()) {
-            self.delete_snapshot_if_unused(SnapshotId(id)).await?;
+        Ok(ids
+            .iter()
+            .filter_map(|id| id.parse().ok().map(SnapshotId))
+            .collect())
+    }
+
+    /// Deletes the [`Self::disposable_snapshots`].
+    pub(crate) async fn release_scheduled_snapshots(&mut self, volume: &Volume) -> ApplyResult<()> {
+        if self.feature_version >= BACKUPS {
+            for id in self.disposable_snapshots(volume).await? {
+                self.delete_snapshot_if_unused(id).await?;
+            }
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Changes to the settings of a class.
 //!
 //! Existing volumes are pinned to the placement rules that they had; see [`crate::volume::Volume::class_rules`].
-//! The transport, the scrub interval, the timeouts and the locality are always read from the class, so they
-//! apply to all its volumes.
+//! The transport, the scrub interval, the timeouts, the locality and the time in the trash are always read from
+//! the class, so they apply to all its volumes.
 
 use super::{ClassTimeouts, StoredClassSpec};
 use crate::context::{Apply, ApplyResult, expect_revision};
@@ -12,10 +12,10 @@ use crate::objects::class;
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
-    INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, \
-        sector_size, checksums, timeouts, locality, revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    INSERT_CLASS = "INSERT INTO classes (name, replicas, tags, revision) VALUES (?, 0, '[]', 0)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
-        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, locality = ?, revision = ? WHERE name = ?";
+        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, locality = ?, keep_deleted = ?, revision = ? \
+        WHERE name = ?";
     /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
     PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
     pub(crate) REVISE_CLASS_VOLUMES = "UPDATE volumes SET revision = ? WHERE class = ?";
@@ -41,25 +41,10 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        if !has_same_placement(&class.spec, spec) {
+        if !class.spec.places_like(spec) {
             self.run(PIN_CLASS, (Json(&class.spec), &spec.name)).await?;
         }
-        let values = (
-            spec.replicas,
-            &spec.pool,
-            Json(&spec.tags),
-            &spec.transport,
-            &spec.anti_affinity,
-            &spec.affinity,
-            spec.scrub_days,
-            spec.sector_size,
-            spec.checksums,
-            Json(&spec.timeouts),
-            spec.locality,
-            self.index,
-            &spec.name,
-        );
-        self.run(UPDATE_CLASS, values).await?;
+        self.store_class(spec).await?;
         if spec.timeouts != class.spec.timeouts {
             self.publish_timeouts(&spec.name).await?;
         }
@@ -67,6 +52,26 @@ impl Apply<'_> {
         let message = format!("Class {} was changed: {changes}.", spec.name);
         self.info("class-changed", &object, &message).await?;
         Ok(Outcome::Changed)
+    }
+
+    async fn store_class(&mut self, spec: &StoredClassSpec) -> ApplyResult<()> {
+        let values = (
+            (spec.replicas, &spec.pool, Json(&spec.tags), &spec.transport),
+            (
+                &spec.anti_affinity,
+                &spec.affinity,
+                spec.scrub_days,
+                spec.sector_size,
+            ),
+            (
+                spec.checksums,
+                Json(&spec.timeouts),
+                spec.locality,
+                spec.keep_deleted.unwrap_or(0),
+            ),
+            (self.index, &spec.name),
+        );
+        self.run(UPDATE_CLASS, values).await
     }
 
     /// Rejects timeouts that an older controller would ignore.
@@ -95,22 +100,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        let values = (
-            &spec.name,
-            spec.replicas,
-            &spec.pool,
-            Json(&spec.tags),
-            &spec.transport,
-            &spec.anti_affinity,
-            &spec.affinity,
-            spec.scrub_days,
-            spec.sector_size,
-            spec.checksums,
-            Json(&spec.timeouts),
-            spec.locality,
-            self.index,
-        );
-        self.run(INSERT_CLASS, values).await?;
+        self.run(INSERT_CLASS, &spec.name).await?;
+        self.store_class(spec).await?;
         // Volumes may remain from a deleted class of this name.
         if !spec.timeouts.is_default() {
             self.publish_timeouts(&spec.name).await?;
@@ -143,19 +134,6 @@ impl Apply<'_> {
     }
 }
 
-fn has_same_placement(old: &StoredClassSpec, new: &StoredClassSpec) -> bool {
-    let new_placement = StoredClassSpec {
-        transport: old.transport.clone(),
-        scrub_days: old.scrub_days,
-        sector_size: old.sector_size,
-        checksums: old.checksums,
-        timeouts: old.timeouts,
-        locality: old.locality,
-        ..new.clone()
-    };
-    new_placement == *old
-}
-
 /// Describes the first setting in which an existing class differs from the requested one.
 fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String {
     if current.replicas != spec.replicas {
@@ -182,6 +160,9 @@ fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String
     }
     if current.locality != spec.locality {
         return "it has another locality".to_owned();
+    }
+    if current.keep_deleted != spec.keep_deleted {
+        return "it keeps deleted volumes for another time".to_owned();
     }
     if current.timeouts != spec.timeouts {
         return "it has other timeouts".to_owned();

@@ -8,7 +8,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, Result, json, query, statements};
-use crate::feature_version::{CHECKSUMS, CLASS_TIMEOUTS, LOCALITY, VOLUME_FORMATS, when};
+use crate::feature_version::{CHECKSUMS, CLASS_TIMEOUTS, LOCALITY, TRASH, VOLUME_FORMATS, when};
 use crate::objects::volume::RateLimits;
 use crate::outcome::{Kind, Object};
 
@@ -16,10 +16,10 @@ pub(crate) use change::*;
 
 statements! {
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, c.keep_deleted, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, c.keep_deleted, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
 }
 
@@ -52,6 +52,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 sector_size: row.try_get("sector_size")?,
                 timeouts: json(row, "timeouts")?,
                 locality: row.try_get("locality")?,
+                keep_deleted: Some(row.try_get("keep_deleted")?).filter(|seconds| *seconds > 0),
             },
             ceiling: json(row, "ceiling")?,
             volumes: row.try_get("volumes")?,
@@ -112,6 +113,9 @@ pub struct StoredClassSpec {
     /// Whether new volumes get checksums. `None`: if the cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
+    /// Seconds for which a deleted volume stays in the trash. Never 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_deleted: Option<u64>,
 }
 
 impl StoredClassSpec {
@@ -121,6 +125,13 @@ impl StoredClassSpec {
             .max(when(!self.timeouts.is_default(), CLASS_TIMEOUTS))
             .max(when(self.checksums.is_some(), CHECKSUMS))
             .max(when(self.locality, LOCALITY))
+            .max(when(self.keep_deleted.is_some(), TRASH))
+    }
+
+    /// Whether both place the replicas of a volume by the same rules.
+    pub fn places_like(&self, other: &Self) -> bool {
+        (self.replicas, &self.pool, &self.tags) == (other.replicas, &other.pool, &other.tags)
+            && (&self.anti_affinity, &self.affinity) == (&other.anti_affinity, &other.affinity)
     }
 
     /// Describes each setting that differs from `old`, as in "replicas from 2 to 3".
@@ -144,6 +155,7 @@ impl StoredClassSpec {
                 ("silence timeout", spec.timeouts.silence_ms.map(millis)),
                 ("request timeout", spec.timeouts.request_ms.map(millis)),
                 ("locality", spec.locality.then(|| "best-effort".to_owned())),
+                ("keep deleted", spec.keep_deleted.map(stor_input::duration::exact)),
             ]
         };
         let shown = |value: Option<String>| value.unwrap_or_else(|| "unset".to_owned());

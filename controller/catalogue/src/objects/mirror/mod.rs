@@ -23,7 +23,7 @@ pub const MAX_MIRRORS: usize = 1000;
 statements! {
     MIRROR = "SELECT mirror FROM mirrors WHERE volume = ?";
     MIRRORS = "SELECT mirror FROM mirrors m CROSS JOIN volumes v ON v.id = m.volume WHERE remote IS NOT NULL \
-        ORDER BY v.name";
+        AND v.trash ->> 'since' IS NULL ORDER BY v.name";
 }
 
 /// A mirror. It is stored as JSON.

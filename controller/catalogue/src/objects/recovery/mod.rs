@@ -101,6 +101,8 @@ impl Apply<'_> {
             FORGET_CHECKSUMS_OFF,
             // Any session may have been revoked since the backup.
             DELETE_SESSIONS,
+            // Any volume may have been undeleted since the backup.
+            volume::HOLD_TRASH,
         ] {
             self.run(statement, ()).await?;
         }

@@ -89,6 +89,16 @@ impl Schedule {
         self.covers(&volume.name, volume.spec.class.as_deref(), &volume.properties)
     }
 
+    /// Whether the target is this volume or its class. That is the decision of an operator, whereas a tenant sets the
+    /// properties of its volumes.
+    pub fn names(&self, volume: &Volume) -> bool {
+        match &self.spec.target {
+            Target::Volume(name) => *name == volume.name,
+            Target::Class(class) => volume.spec.class.as_ref() == Some(class),
+            Target::Selector(_) | Target::Catalogue => false,
+        }
+    }
+
     /// Whether a volume belongs to the schedule, by the same rule as in [`target_volumes`].
     pub fn covers(&self, name: &str, class: Option<&str>, properties: &BTreeMap<String, String>) -> bool {
         let is_targeted = match &self.spec.target {

@@ -221,14 +221,10 @@ impl Apply<'_> {
 
     async fn require_grant(&mut self, schedule: &Schedule, volume: &Volume) -> ApplyResult<()> {
         let is_targeted = match &schedule.spec.target {
-            Target::Volume(name) => *name == volume.name,
-            Target::Class(class) => volume.spec.class.as_ref() == Some(class),
-            // A tenant sets the properties of its volumes, so a match is no decision of an operator.
-            Target::Selector(_) if self.feature_version >= BACKUP_CHECKS => false,
-            Target::Selector(terms) => terms
+            Target::Selector(terms) if self.feature_version < BACKUP_CHECKS => terms
                 .iter()
                 .all(|(key, value)| volume.properties.get(key) == Some(value)),
-            Target::Catalogue => false,
+            _ => schedule.names(volume),
         };
         if !is_targeted {
             self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref())

@@ -31,10 +31,12 @@ statements! {
     SNAPSHOT_IDS_OF = "SELECT id FROM snapshots WHERE volume = ?";
     /// `?` is a JSON list of volume ids.
     SNAPSHOT_IDS_OF_ANY = "SELECT id FROM snapshots WHERE volume IN (SELECT value FROM json_each(?))";
-    /// The parameters are a range of volume names, the cursor, a tenant or NULL, a node or NULL, and the limit.
+    /// The parameters are a range of volume names, the cursor, a tenant or NULL, a node or NULL, and the limit. The
+    /// snapshots of a volume in the trash are listed only under its name.
     SNAPSHOT_IDS_PAGE = "SELECT id FROM snapshots s WHERE volume_name BETWEEN ?1 AND ?2 \
         AND printf('%s %020d %s', volume_name, queued, id) > ?3 AND (?4 IS NULL OR tenant = ?4) \
         AND (?5 IS NULL OR EXISTS (SELECT 1 FROM snapshot_copies WHERE snapshot = s.id AND +node = ?5)) \
+        AND (?1 = ?2 OR NOT EXISTS (SELECT 1 FROM volumes WHERE id = s.volume AND trash ->> 'since' IS NOT NULL)) \
         ORDER BY volume_name, queued, id LIMIT ?6";
     SNAPSHOT_IDS_NAMED = "SELECT id FROM snapshots WHERE volume_name = ?";
     SNAPSHOT_IDS_ON = "SELECT snapshot FROM snapshot_copies WHERE node = ?1 \

@@ -65,6 +65,8 @@ pub(crate) enum Intent {
     /// Delete it although no node has its data.
     DeleteAbsent,
     ForceDelete,
+    Undelete,
+    Rename,
 }
 
 impl Intent {
@@ -103,6 +105,8 @@ impl Intent {
             Self::Delete             => [5,    0,     0,     0,     1,    2,     3,      4,      0,     6],
             Self::DeleteAbsent       => [0,    0,     0,     0,     1,    2,     3,      4,      0,     0],
             Self::ForceDelete        => [5,    0,     0,     0,     1,    2,     3,      4,      0,     0],
+            Self::Undelete           => [0,    0,     1,     0,     0,    0,     0,      0,      0,     0],
+            Self::Rename             => [1,    2,     2,     3,     0,    4,     5,      6,      0,     7],
         }
     }
 }
@@ -142,6 +146,9 @@ impl Volume {
             State::Protected => self.protected.then_some(Rejected::Protected { object })?.into(),
             State::Creating if self.phase == VolumePhase::Creating => object.wrong_state("is still being created"),
             State::Deleting if self.phase == VolumePhase::Deleting => object.wrong_state("is being deleted"),
+            State::DeletionDeferred if self.is_hidden() => {
+                object.wrong_state(format!("is in the trash; to use it: storctl volume undelete {name}"))
+            }
             State::DeletionDeferred if self.deletion_deferred => object.wrong_state(DELETION_DEFERRED),
             State::Standby if self.standby => object.wrong_state(format!(
                 "is a standby; clone it, or run `storctl mirror promote {name}` or `storctl mirror delete {name}` first"

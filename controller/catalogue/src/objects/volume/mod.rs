@@ -8,8 +8,10 @@ mod format;
 mod guards;
 pub mod outline;
 mod query;
+mod rename;
 mod resize;
 mod settings;
+mod trash;
 pub mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +32,10 @@ pub(crate) use delete::*;
 use format::difference;
 pub(crate) use guards::*;
 pub use query::*;
+pub use rename::*;
 pub use resize::*;
 pub(crate) use settings::*;
+pub use trash::*;
 
 /// A volume with its replicas and its attachment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,6 +74,10 @@ pub struct Volume {
     /// The volume was deleted while keeping its snapshots. It cannot be attached, and is removed with its
     /// last snapshot.
     pub deletion_deferred: bool,
+    /// The deferred deletion can be undone.
+    pub trash: Option<Box<Trash>>,
+    /// The names that the volume had before, oldest first.
+    pub former_names: Vec<String>,
     /// The volume can be neither deleted nor rolled back.
     pub protected: bool,
     /// The target that exports the volume. Only its commands attach and detach the volume for users.

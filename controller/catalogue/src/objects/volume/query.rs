@@ -48,6 +48,10 @@ statements! {
         AND COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
         (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) \
         AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.volume = v.id AND r.node = v.owner)";
+    VOLUME_IDS_OF_CLASS = "SELECT id FROM volumes WHERE class = ?";
+    TRASH_IDS_PAGE = "SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND name > ?1 \
+        AND (?2 IS NULL OR tenant = ?2) ORDER BY name LIMIT ?3";
+    TRASH_IDS_CALLED = "SELECT id FROM volumes WHERE trash IS NOT NULL AND ?1 IN (id, name, trash ->> 'name')";
     VOLUME_IDS_UNVERIFIED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
@@ -68,7 +72,7 @@ statements! {
         v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
         COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
-        v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
+        COALESCE(v.trash, 'null') AS trash, v.former_names, v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
         s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited, \
@@ -121,6 +125,19 @@ pub enum VolumeFilter<'a> {
     /// This many volumes that users have attached, and one volume each of this many nodes on which they have
     /// attached any. Both are the first by name.
     FirstInUse(u64),
+    /// The volumes of a class.
+    Class(&'a str),
+    /// Like `Page`, of the volumes in the trash.
+    TrashPage {
+        /// Only those of this tenant.
+        tenant: Option<&'a str>,
+        /// Only names that sort after this name.
+        after: &'a str,
+        /// Maximum number of volumes.
+        limit: u64,
+    },
+    /// The volumes in the trash that have or had this name, or have this ID.
+    InTrash(&'a str),
     /// Volumes with a running scrub.
     ScrubRunning,
     /// Volumes with a replica that replaces another.
@@ -180,6 +197,8 @@ impl FromRow<'_, SqliteRow> for Volume {
             restore: json(row, "restore")?,
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
+            trash: json(row, "trash")?,
+            former_names: json(row, "former_names")?,
             format: json(row, "format")?,
             checksums: optional(row, "checksums", ChecksumPhase::from_word)?,
             damage: json(row, "damage")?,
@@ -342,6 +361,9 @@ pub fn volumes_matching<'a>(
             }
             VolumeFilter::AttachedPage { after, limit } => query(VOLUME_IDS_ATTACHED_PAGE, (after, limit)),
             VolumeFilter::FirstInUse(count) => query(VOLUME_IDS_FIRST_IN_USE, count),
+            VolumeFilter::Class(class) => query(VOLUME_IDS_OF_CLASS, class),
+            VolumeFilter::TrashPage { tenant, after, limit } => query(TRASH_IDS_PAGE, (after, tenant, limit)),
+            VolumeFilter::InTrash(name) => query(TRASH_IDS_CALLED, name),
             VolumeFilter::ScrubRunning => query(VOLUME_IDS_SCRUB_RUNNING, ()),
             VolumeFilter::Moving => query(VOLUME_IDS_MOVING, ()),
             VolumeFilter::NotLocal => query(VOLUME_IDS_NOT_LOCAL, ()),

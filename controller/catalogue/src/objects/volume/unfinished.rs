@@ -44,9 +44,13 @@ statements! {
     VOLUME_IDS_REMOVAL_PENDING = "SELECT DISTINCT volume FROM replicas WHERE leaving = 1";
     VOLUME_IDS_REPLACED = "SELECT DISTINCT volume FROM replicas WHERE replaces IS NOT NULL AND in_sync = 1";
     VOLUME_IDS_GROWING = "SELECT id FROM volumes WHERE grow_to IS NOT NULL";
-    /// Volumes with a deferred deletion and no remaining live snapshot.
-    VOLUME_IDS_READY_FOR_DELETION = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' AND NOT EXISTS (\
-        SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready'))";
+    /// Volumes with a deferred deletion and no remaining live snapshot. A volume that goes to the trash takes the
+    /// snapshots of `DISPOSABLE_SNAPSHOTS` along.
+    VOLUME_IDS_READY_FOR_DELETION = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' \
+        AND v.trash ->> 'since' IS NULL AND NOT EXISTS (\
+        SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready') \
+        AND (v.trash IS NULL OR NOT EXISTS (SELECT 1 FROM schedules o WHERE o.id = s.schedule \
+        AND (o.name = v.properties ->> '$.\"stor/schedule\"' OR o.spec ->> 'remote' IS NOT NULL))))";
     VOLUME_IDS_CONVERTING = "SELECT id FROM volumes v WHERE checksums = 'converting' \
         AND NOT EXISTS (SELECT 1 FROM attachments WHERE volume = v.id AND purpose = 'user') LIMIT 256";
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::{BoxFuture, join_all};
-use stor_api::objects::{MirrorSwitch, Plan};
+use stor_api::objects::{ConsequenceKind, MirrorSwitch, PlanDetails};
 use stor_backup::{Record, lineage};
 use stor_catalogue::mirror::{Mirror, Switch, SwitchMirrors, SwitchedVolume};
 use stor_catalogue::{Action, Outcome, cluster, snapshot};
@@ -26,7 +26,7 @@ const MAX_READS: usize = 8;
 #[derive(Debug)]
 pub enum Switched {
     /// A dry run: what would change.
-    Planned(Plan),
+    Planned(PlanDetails),
     /// The names of the selected volumes, in order.
     Volumes(Vec<String>),
 }
@@ -49,7 +49,11 @@ pub fn switch<'a>(
         for _ in 0..MAX_ATTEMPTS {
             let (command, steps) = draft(ctx, request, switch).await?;
             if options.dry_run {
-                return Ok(Switched::Planned(plan(steps)));
+                let mut plan = plan(steps);
+                let loss = "The writes that have not reached this cluster will be missing.";
+                plan.consequences
+                    .extend((switch == Switch::Force).then(|| ConsequenceKind::DeletesData.because(loss)));
+                return Ok(Switched::Planned(plan));
             }
             let names = command.volumes.iter().map(|one| one.name.clone()).collect();
             if propose_placed(ctx, Action::SwitchMirrors(command))

@@ -217,6 +217,7 @@ fn rebalance_respects_every_placement_rule() {
             sector_size: None,
             timeouts: stor_catalogue::class::ClassTimeouts::default(),
             locality: false,
+            keep_deleted: None,
             checksums: None,
         };
         for volume in &mut cluster.volumes {

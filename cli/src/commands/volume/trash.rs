@@ -1,0 +1,126 @@
+//! `storctl volume undelete`, `purge` and `list --deleted`.
+
+use clap::Args;
+use stor_api::client::Filter;
+use stor_api::objects::VolumeDetails;
+use stor_api::{calls, size};
+
+use super::{delete, render};
+use crate::context::Context;
+use crate::duration::short_time;
+use crate::error::{Exit, Failure};
+use crate::output::Done;
+use crate::output::table::{Column, Table};
+use crate::{parse, wait};
+
+/// Arguments of `volume undelete`.
+#[derive(Debug, Args)]
+pub(crate) struct UndeleteArgs {
+    /// The names that the volumes had, or their names in the trash, or their ids
+    #[arg(required = true, value_name = "NAME", value_parser = parse::existing)]
+    names: Vec<String>,
+    /// Give the volume this name instead of its former one
+    #[arg(long = "as", value_name = "NEW", value_parser = parse::volume_name)]
+    new_name: Option<String>,
+}
+
+/// Arguments of `volume purge`.
+#[derive(Debug, Args)]
+pub(crate) struct PurgeArgs {
+    /// The names that the volumes had, or their names in the trash, or their ids
+    #[arg(required = true, value_name = "NAME", value_parser = parse::existing)]
+    names: Vec<String>,
+    /// Do not wait for nodes that are offline or cannot remove their replicas
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) async fn undelete(context: &Context, args: UndeleteArgs) -> Result<(), Failure> {
+    if args.new_name.is_some() && args.names.len() > 1 {
+        return Err(Failure::new(Exit::Usage, "--as takes only one volume").help("undelete them one by one"));
+    }
+    let one = async |context: &Context, name: &String| {
+        // With its id, a request whose response was lost can be repeated.
+        let id = context.client.deleted_volume(name).await?.volume.id;
+        let volume = context
+            .send(calls::undelete_volume(&id, args.new_name.as_deref()))
+            .await?;
+        let line = format!("volume {} undeleted", volume.name);
+        // Standard output has only YAML then, for `kubectl apply -f -`.
+        let manifests = volume.manifests().inspect(|_| {
+            context.out.remark(&format!(
+                "{line}; to bring its claim back, create the namespace and apply this"
+            ));
+        });
+        context.out.object(&volume, |_| manifests.unwrap_or(line + "\n"))
+    };
+    context.for_each(&args.names, one).await
+}
+
+pub(super) async fn purge(context: &Context, args: PurgeArgs) -> Result<(), Failure> {
+    let one = async |context: &Context, name: &String| {
+        // The question and the request must mean the same volume.
+        let volume = context.client.deleted_volume(name).await?;
+        let request = context
+            .prepare(calls::purge_volume(&volume.id, args.force))
+            .await?;
+        let flag = if args.force { " --force" } else { "" };
+        request
+            .confirm(&format!("storctl volume purge {name}{flag}"))
+            .await?;
+        request.send().await?;
+        if args.force {
+            return delete::finish_forced_delete(context, &volume).await;
+        }
+        let (result, text) = if context.no_wait {
+            ("deleting", "is being purged")
+        } else {
+            wait::volume::wait_until_deleted(context, &volume.name).await?;
+            ("deleted", "purged")
+        };
+        context.out.done(
+            &Done::new("volume", name, result),
+            &format!("volume {name} {text}"),
+        )
+    };
+    context.for_each(&args.names, one).await
+}
+
+pub(super) async fn list(context: &Context, filter: &Filter) -> Result<(), Failure> {
+    let volumes = context.client.deleted_volumes(filter).await?;
+    let empty =
+        "the trash is empty; a class keeps deleted volumes with `storctl class set NAME --keep-deleted 7d`";
+    context.out.list(volumes, empty, table)
+}
+
+fn table(volumes: &[VolumeDetails]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::right("SIZE"),
+        Column::right("ALLOCATED"),
+        Column::left("DELETED"),
+        Column::left("PURGED AFTER"),
+        Column::optional("TENANT"),
+        Column::optional("CLAIM"),
+        Column::left("KEPT AS"),
+    ]);
+    for volume in volumes {
+        let deleted = volume.deleted.clone().unwrap_or_default();
+        let end = match &deleted.expires {
+            Some(time) => short_time(time),
+            None if deleted.name == volume.name => "its snapshots".to_owned(),
+            None => "never".to_owned(),
+        };
+        table.row([
+            deleted.name.into(),
+            size::format(volume.size_bytes).into(),
+            size::format(volume.replicas.iter().map(|one| one.allocated_bytes).sum()).into(),
+            short_time(&deleted.time).into(),
+            end.into(),
+            volume.tenant.clone().unwrap_or_default().into(),
+            render::claim(volume).into(),
+            volume.name.clone().into(),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,244 @@
+//! The trash: deleted volumes that keep their data and their snapshots for a time.
+//!
+//! A volume in the trash has a deferred deletion and a name that is derived from its ID. Its replicas are therefore
+//! rebuilt, moved and counted like any others, and an ordinary deletion under that name purges it.
+//!
+//! A deletion that promises to keep the snapshots must keep their names too. Such a volume waits under its own name
+//! until they are gone, and its time in the trash starts then.
+
+use serde::{Deserialize, Serialize};
+use sqlx::SqliteConnection;
+use stor_api::name::linstor::DRBD_NAME_PROPERTY;
+use stor_input::duration;
+
+use super::{DELETION_DEFERRED, Intent, NameVolume, Volume, VolumePhase, volumes};
+use crate::context::{Apply, ApplyResult, expect_revision};
+use crate::db::{Json, Loading, query, statements};
+use crate::objects::snapshot::{self, SnapshotFilter};
+use crate::outcome::{Kind, Object, Outcome};
+
+statements! {
+    SET_TRASH = "UPDATE volumes SET trash = ?1, retired = ?1 IS NOT NULL, revision = ?2 WHERE id = ?3";
+    TRASH_CLOCK = "SELECT trash_clock FROM cluster";
+    AGE_TRASH = "UPDATE cluster SET trash_clock = trash_clock + ?";
+    HAS_TRASH = "SELECT EXISTS (SELECT 1 FROM volumes WHERE trash IS NOT NULL)";
+    COUNT_TENANT_TRASH = "SELECT COUNT(*) FROM volumes WHERE trash IS NOT NULL AND +tenant = ?";
+    TRASH_IDS_EXPIRED = "SELECT id FROM volumes WHERE trash IS NOT NULL AND phase <> 'deleting' \
+        AND unixepoch(trash ->> '$.since.time', 'subsec') + (trash ->> 'keep_seconds') <= unixepoch(?, 'subsec')";
+    pub(crate) HOLD_TRASH = "UPDATE volumes SET trash = json_set(trash, '$.keep_seconds', NULL) WHERE trash IS NOT NULL";
+}
+
+/// The deletion of a volume, while it can be undone. It is stored as JSON.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Trash {
+    /// The name that the volume had.
+    pub name: String,
+    /// When it was deleted.
+    pub deleted: String,
+    /// How long it is kept. `None` keeps it until a user purges it.
+    pub keep_seconds: Option<u64>,
+    /// When that time began. `None` while the volume waits for its snapshots under its own name.
+    pub since: Option<TrashTime>,
+}
+
+/// A point in time by two clocks. A wrong wall clock alone must not empty the trash.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TrashTime {
+    /// The leader's wall clock.
+    pub time: String,
+    /// The value of [`trash_clock`].
+    pub clock: u64,
+}
+
+/// What a deletion says about the volume's snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WithSnapshots {
+    /// The volume must have none.
+    Refuse,
+    /// They are deleted with the volume.
+    Delete,
+    /// They stay usable.
+    Keep,
+}
+
+/// The arguments of [`crate::Action::TrashVolume`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TrashVolume {
+    /// Volume name.
+    pub name: String,
+    /// Expected revision.
+    pub expect: Option<u64>,
+    /// How long the volume is kept, unless an earlier deletion has decided that.
+    pub keep_seconds: u64,
+    /// What happens to its snapshots.
+    pub snapshots: WithSnapshots,
+}
+
+impl Volume {
+    /// Whether the volume is in the trash and has given up its name. Lists omit it.
+    pub fn is_hidden(&self) -> bool {
+        self.trash.as_ref().is_some_and(|trash| trash.since.is_some())
+    }
+
+    /// A valid name that shows the former one.
+    fn name_in_trash(&self) -> String {
+        let start: String = self.name.chars().take(42).collect();
+        let id = self.row.volume.0.as_u128() & 0xffff_ffff_ffff;
+        format!("{}.deleted-{id:012x}", start.trim_end_matches(['-', '.']))
+    }
+}
+
+/// The seconds that leaders have counted on their monotonic clocks. `None` if the trash is empty.
+pub fn trash_clock(conn: &mut SqliteConnection) -> Loading<'_, Option<u64>> {
+    Box::pin(async move {
+        if !query(HAS_TRASH, ()).value::<bool>(conn).await? {
+            return Ok(None);
+        }
+        query(TRASH_CLOCK, ()).optional_value(conn).await
+    })
+}
+
+/// Loads the volumes whose time in the trash has ended by both the wall clock `now` and the trash's `clock`.
+pub fn expired_trash<'a>(
+    conn: &'a mut SqliteConnection,
+    now: &'a str,
+    clock: u64,
+) -> Loading<'a, Vec<Volume>> {
+    Box::pin(async move {
+        let ids: Vec<String> = query(TRASH_IDS_EXPIRED, now).values(conn).await?;
+        let mut found = volumes(conn, &ids).await?;
+        let due = |trash: &Trash| Some(trash.since.as_ref()?.clock + trash.keep_seconds?);
+        found.retain(|volume| {
+            volume
+                .trash
+                .as_deref()
+                .and_then(due)
+                .is_some_and(|due| due <= clock)
+        });
+        Ok(found)
+    })
+}
+
+impl Apply<'_> {
+    pub(crate) async fn trash_volume(&mut self, args: &TrashVolume) -> ApplyResult {
+        let (volume, object) = self.volume_to_change(&args.name, None).await?;
+        if volume.phase == VolumePhase::Deleting {
+            return Ok(Outcome::Unchanged);
+        }
+        if volume.is_hidden() {
+            let state = format!(
+                "is already in the trash; to delete it for good: storctl volume purge {}",
+                args.name
+            );
+            return Err(object.wrong_state(state));
+        }
+        expect_revision(&object, args.expect, volume.row.revision)?;
+        volume.ensure_may(Intent::Delete)?;
+        let waits = match args.snapshots {
+            WithSnapshots::Refuse => self.ensure_no_live_snapshots(&volume).await.map(|_| false)?,
+            WithSnapshots::Delete => false,
+            WithSnapshots::Keep => {
+                let disposable = self.disposable_snapshots(&volume).await?;
+                let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
+                all.iter()
+                    .any(|one| one.is_live() && !disposable.contains(&one.id))
+            }
+        };
+        if waits && volume.trash.is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+        let hidden_name = volume.name_in_trash();
+        self.require_free_name(&hidden_name).await?;
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        let mut trash = volume.trash.as_deref().cloned().unwrap_or_else(|| Trash {
+            name: volume.name.clone(),
+            deleted: self.at.to_owned(),
+            keep_seconds: Some(args.keep_seconds),
+            since: None,
+        });
+        let (kind, state) = if waits {
+            ("volume-retired", DELETION_DEFERRED.to_owned())
+        } else {
+            trash.since = Some(TrashTime {
+                time: self.at.to_owned(),
+                clock: query(TRASH_CLOCK, ())
+                    .optional_value(self.conn)
+                    .await?
+                    .unwrap_or(0),
+            });
+            self.store_name(&volume, &hidden_name).await?;
+            self.stash_annotations(&volume, false).await?;
+            let time = trash.keep_seconds.map(duration::exact);
+            let time = time.map_or_else(String::new, |time| format!(" for {time}"));
+            (
+                "volume-trashed",
+                format!("was moved to the trash{time}, as {hidden_name}"),
+            )
+        };
+        self.run(SET_TRASH, (Json(&trash), self.index, volume.row.volume))
+            .await?;
+        self.info(kind, &object, &format!("Volume {} {state}.", args.name))
+            .await?;
+        Ok(Outcome::Changed)
+    }
+
+    pub(crate) async fn undelete_volume(&mut self, args: &NameVolume) -> ApplyResult {
+        let volume = self.require_volume(args.volume).await?;
+        let (object, id, name) = (volume.object(), args.volume, &args.to);
+        volume.ensure_may(Intent::Undelete)?;
+        let Some(trash) = &volume.trash else {
+            if volume.name == *name && !volume.deletion_deferred {
+                return Ok(Outcome::Unchanged);
+            }
+            return Err(object.wrong_state("is not in the trash"));
+        };
+        expect_revision(&object, args.expect, volume.row.revision)?;
+        if !volume.is_hidden() && volume.name != *name {
+            let state =
+                "is kept for its snapshots, whose users know it by this name; undelete it without a new name";
+            return Err(object.wrong_state(state));
+        }
+        if volume.is_hidden() {
+            self.require_free_name(name).await?;
+            self.require_room_for_annotation(&volume, name).await?;
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        self.run(SET_TRASH, (None::<&str>, self.index, id)).await?;
+        self.store_name(&volume, name).await?;
+        if trash.name != *name {
+            // LINSTOR's clients know a volume only by its own name.
+            self.drop_stashed_definition(id).await?;
+            let mut properties = volume.properties.clone();
+            properties.remove(DRBD_NAME_PROPERTY);
+            self.store_properties(id, &properties).await?;
+            self.leave_name(&volume, &trash.name, name).await?;
+        }
+        self.unstash_annotations(id, name).await?;
+        let message = format!("Volume {} was taken out of the trash as {name}.", trash.name);
+        self.info("volume-undeleted", &Object::new(Kind::Volume, name), &message)
+            .await?;
+        Ok(Outcome::Changed)
+    }
+
+    pub(crate) async fn age_trash(&mut self, seconds: u64) -> ApplyResult {
+        if !self.dry_run {
+            self.run(AGE_TRASH, seconds).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    /// The end of a rejection that counts a tenant's volumes, which the user may not find in the list.
+    pub(crate) async fn mention_trash(&mut self, tenant: &str) -> ApplyResult<String> {
+        Ok(
+            match query(COUNT_TENANT_TRASH, tenant).value::<u64>(self.conn).await? {
+                0 => String::new(),
+                count => format!(", with {count} in the trash (storctl volume list --deleted)"),
+            },
+        )
+    }
+}

@@ -1,0 +1,162 @@
+//! Which deletions go to the trash, and the commands that give a volume a name: undelete and rename.
+
+use stor_api::name::linstor::DRBD_NAME_PROPERTY;
+use stor_api::objects::KEEP_DELETED_PROPERTY;
+use stor_api::{kubernetes, name};
+use stor_catalogue::annotation::{self, AnnotationKind};
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::volume::{
+    self, NameVolume, TrashVolume, Volume, VolumeFilter, VolumePhase, WithSnapshots,
+};
+use stor_catalogue::{Action, class, mirror};
+use stor_input::duration;
+
+use super::lookup::require_volume;
+use super::{Explanation, OperationError, Result};
+use crate::cluster::ReadView;
+
+/// The command that moves a volume to the trash, or `None` if a deletion removes it at once. Every request that
+/// deletes a volume asks here.
+pub async fn draft_deletion(
+    view: &mut ReadView,
+    volume: &Volume,
+    expect: Option<u64>,
+    snapshots: WithSnapshots,
+) -> Result<Option<Action>> {
+    if volume.phase == VolumePhase::Deleting || volume.is_unused() {
+        return Ok(None);
+    }
+    let keep_seconds = keep_seconds(view, volume).await?;
+    let args = TrashVolume {
+        name: volume.name.clone(),
+        expect,
+        keep_seconds,
+        snapshots,
+    };
+    Ok((keep_seconds > 0 || volume.trash.is_some()).then_some(Action::TrashVolume(args)))
+}
+
+/// How long the trash would keep the volume.
+pub(super) async fn keep_seconds(view: &mut ReadView, volume: &Volume) -> Result<u64> {
+    let own = volume.properties.get(KEEP_DELETED_PROPERTY);
+    Ok(
+        match (
+            own.and_then(|text| duration::keep_deleted(text).ok()),
+            &volume.spec.class,
+        ) {
+            (Some(own), _) => own,
+            (None, Some(name)) => class::class(view.rows(), name)
+                .await?
+                .and_then(|one| one.spec.keep_deleted)
+                .unwrap_or(0),
+            (None, None) => 0,
+        },
+    )
+}
+
+/// Finds a volume in the trash by its former name, its present name or its ID. It never chooses among several.
+pub async fn find(view: &mut ReadView, key: &str) -> Result<Volume> {
+    let mut found = volume::volumes_matching(view.rows(), VolumeFilter::InTrash(key)).await?;
+    found.retain(|one| view.may_see(one.spec.tenant.as_ref()));
+    if found.iter().any(|one| one.phase != VolumePhase::Deleting) {
+        found.retain(|one| one.phase != VolumePhase::Deleting);
+    }
+    if found.len() > 1 {
+        let line = |one: &Volume| {
+            Some(format!(
+                "{} was deleted at {}.",
+                one.row.volume,
+                one.trash.as_ref()?.deleted
+            ))
+        };
+        return Err(OperationError::Conflict(Explanation::boxed(
+            format!("the trash has {} volumes that were named {key}", found.len()),
+            found
+                .iter()
+                .filter_map(line)
+                .take(20)
+                .collect::<Vec<_>>()
+                .join("\n"),
+            "give one of the IDs, or a name that `storctl volume list --deleted` shows under KEPT AS",
+        )));
+    }
+    found
+        .pop()
+        .ok_or_else(|| OperationError::not_found(Kind::DeletedVolume, key))
+}
+
+/// The command that undeletes a volume. With an ID, a volume that is back already is found too, so that the request
+/// can be repeated.
+pub async fn draft_undelete(
+    view: &mut ReadView,
+    key: &str,
+    name: Option<String>,
+    expect: Option<u64>,
+) -> Result<NameVolume> {
+    let by_id = volume::volumes(view.rows(), &[key.to_owned()]).await?.pop();
+    let volume = match by_id.filter(|one| view.may_see(one.spec.tenant.as_ref())) {
+        Some(volume) => volume,
+        None => find(view, key).await?,
+    };
+    let former = volume.trash.as_ref().map_or(&volume.name, |trash| &trash.name);
+    command(&volume, name.unwrap_or_else(|| former.clone()), expect)
+}
+
+/// The command that renames a volume. A repeated request finds the volume under its new name.
+pub async fn draft_rename(
+    view: &mut ReadView,
+    old: &str,
+    new: String,
+    expect: Option<u64>,
+) -> Result<NameVolume> {
+    let volume = match require_volume(view, old).await {
+        Err(missing @ OperationError::NotFound(_)) => {
+            let renamed = require_volume(view, &new).await.ok();
+            let renamed = renamed.filter(|one| one.former_names.last().is_some_and(|last| last == old));
+            return command(&renamed.ok_or(missing)?, new, None);
+        }
+        found => found?,
+    };
+    if let Some((reason, remedy)) = holder_of_name(view, &volume).await? {
+        let title = format!("cannot rename volume {old}");
+        return Err(OperationError::Conflict(Explanation::boxed(
+            title, reason, remedy,
+        )));
+    }
+    command(&volume, new, expect)
+}
+
+fn command(volume: &Volume, to: String, expect: Option<u64>) -> Result<NameVolume> {
+    name::check(name::Kind::Volume, &to).map_err(OperationError::invalid)?;
+    Ok(NameVolume {
+        volume: volume.row.volume,
+        expect,
+        from: volume.name.clone(),
+        to,
+    })
+}
+
+/// Why another system depends on the volume's name, and the remedy.
+async fn holder_of_name(view: &mut ReadView, volume: &Volume) -> Result<Option<(&'static str, String)>> {
+    let name = &volume.name;
+    let clone = format!("use a copy: storctl volume clone {name} NEW");
+    if kubernetes::has_claim(&volume.properties) {
+        return Ok(Some((
+            "A Kubernetes PersistentVolume refers to it by its name.",
+            clone,
+        )));
+    }
+    let record = annotation::annotation(view.rows(), AnnotationKind::Volume, name, None).await?;
+    if volume.properties.contains_key(DRBD_NAME_PROPERTY)
+        || record.is_some_and(|one| one.is_linstor_definition())
+    {
+        return Ok(Some(("The clients of LINSTOR's API know it by its name.", clone)));
+    }
+    let mirror = mirror::of(view.rows(), volume.row.volume).await?;
+    Ok(mirror.filter(|one| !one.is_deleted).map(|_| {
+        (
+            "It is mirrored, and the other cluster's commands use its name.",
+            format!("storctl mirror delete {name}"),
+        )
+    }))
+}

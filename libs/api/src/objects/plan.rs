@@ -1,0 +1,132 @@
+//! The full result of a dry run. The released [`Plan`] cannot grow.
+
+use std::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{PlacementVerdict, Plan};
+
+/// The result of a dry run (`?dry_run=true`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Plan)]
+#[non_exhaustive]
+pub struct PlanDetails {
+    /// The fields that every release reports.
+    #[serde(flatten)]
+    #[schema(inline)]
+    pub plan: Plan,
+    /// What a user should know before the request is sent. A controller before 0.4.0 reports none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consequences: Vec<Consequence>,
+    /// Remarks that need no decision, one line each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl PlanDetails {
+    /// A plan without consequences.
+    pub fn new(steps: Vec<String>, placement: Vec<PlacementVerdict>) -> Self {
+        Self {
+            plan: Plan { steps, placement },
+            consequences: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    /// Adds the plan of a further request.
+    pub fn append(&mut self, other: Self) {
+        self.plan.steps.extend(other.plan.steps);
+        self.plan.placement.extend(other.plan.placement);
+        self.consequences.extend(other.consequences);
+        self.notes.extend(other.notes);
+    }
+
+    /// The consequences that a user should confirm.
+    pub fn risks(&self) -> impl Iterator<Item = &Consequence> {
+        let all = self.consequences.iter();
+        all.filter(|one| one.kind != ConsequenceKind::AlreadyExists)
+    }
+}
+
+impl Default for PlanDetails {
+    fn default() -> Self {
+        Self::new(Vec::new(), Vec::new())
+    }
+}
+
+impl Deref for PlanDetails {
+    type Target = Plan;
+
+    fn deref(&self) -> &Plan {
+        &self.plan
+    }
+}
+
+/// An effect of a request that a user may not intend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Consequence {
+    /// The kind of effect.
+    pub kind: ConsequenceKind,
+    /// The effect, in full sentences.
+    pub message: String,
+    /// The volumes that are left behind. Empty for other kinds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+}
+
+/// The kind of a consequence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ConsequenceKind {
+    /// Data is deleted, now or later.
+    DeletesData,
+    /// A volume has fewer replicas afterwards.
+    LowersRedundancy,
+    /// A volume's backups or scheduled snapshots end, cover less time, or no longer hold its data.
+    ReducesBackups,
+    /// I/O fails or stalls.
+    InterruptsIo,
+    /// Existing volumes do not follow the change of their class.
+    LeavesVolumesBehind,
+    /// Nothing happens, because the object exists.
+    AlreadyExists,
+    /// A kind that a newer release has added.
+    #[serde(other)]
+    Other,
+}
+
+impl ConsequenceKind {
+    /// The kinds that a user can accept.
+    pub const RISKS: [Self; 5] = [
+        Self::DeletesData,
+        Self::LowersRedundancy,
+        Self::ReducesBackups,
+        Self::InterruptsIo,
+        Self::LeavesVolumesBehind,
+    ];
+
+    /// The name in JSON and on the command line.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::DeletesData => "deletes-data",
+            Self::LowersRedundancy => "lowers-redundancy",
+            Self::ReducesBackups => "reduces-backups",
+            Self::InterruptsIo => "interrupts-io",
+            Self::LeavesVolumesBehind => "leaves-volumes-behind",
+            Self::AlreadyExists => "already-exists",
+            Self::Other => "other",
+        }
+    }
+
+    /// A consequence of this kind.
+    pub fn because(self, message: impl Into<String>) -> Consequence {
+        Consequence {
+            kind: self,
+            message: message.into(),
+            volumes: Vec::new(),
+        }
+    }
+}

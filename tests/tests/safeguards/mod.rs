@@ -1,0 +1,46 @@
+//! What protects a user from a change that they did not intend: the consequences in a plan, and the trash.
+
+#![allow(clippy::indexing_slicing, reason = "tests")]
+
+mod apply;
+mod clients;
+mod names;
+mod trash;
+
+use serde_json::Value;
+use stor_tests::cluster::Cluster;
+
+use crate::backups::{digest, storctl};
+
+/// Runs commands that must succeed. `{dir}` is a directory for files.
+fn run_all(cluster: &Cluster, lines: &str) -> anyhow::Result<()> {
+    let lines = lines.replace("{dir}", &cluster.scratch().to_string_lossy());
+    lines
+        .lines()
+        .try_for_each(|line| storctl(cluster, line.trim()).map(drop))
+}
+
+fn json(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
+    Ok(serde_json::from_str(&storctl(
+        cluster,
+        &format!("{line} -o json"),
+    )?)?)
+}
+
+/// The digest of a volume or a snapshot.
+fn content(cluster: &Cluster, object: &str) -> anyhow::Result<blake3::Hash> {
+    run_all(
+        cluster,
+        &format!("volume export {object} {{dir}}/exported --force"),
+    )?;
+    digest(&cluster.scratch().join("exported"))
+}
+
+/// Runs `apply` or `diff` with `text` as its file. Returns the exit status and all output.
+fn with_file(cluster: &Cluster, line: &str, text: &str) -> anyhow::Result<(i32, String)> {
+    let file = cluster.scratch().join("cluster.yaml");
+    std::fs::write(&file, text.replace("{dir}", &cluster.scratch().to_string_lossy()))?;
+    let line = format!("{line} -f {}", file.display());
+    let (status, out, err) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
+    Ok((status, out + &err))
+}
