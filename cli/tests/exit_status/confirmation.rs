@@ -33,15 +33,21 @@ fn delete_without_a_terminal_requires_yes() {
 
 #[test]
 fn force_names_the_fenced_node_and_requires_confirmation() {
-    for line in [
-        "volume delete db1 --force",
-        "volume detach db1 --force",
-        "volume detach db1 --node k1 --force",
+    for (line, lookups) in [
+        ("volume delete db1 --force", 1),
+        ("volume detach db1 --force", 2),
+        ("volume detach db1 --node k1 --force", 1),
     ] {
         let message = "Volume db1 is attached on node k1 as /dev/stor/db1. Unwritten data is lost.";
         let consequences = [serde_json::json!({"kind": "interrupts-io", "message": message})];
         let plan = serde_json::json!({"steps": [], "placement": [], "consequences": consequences});
-        let fake = fake(vec![attached(AttachmentState::Attached), (200, plan.to_string())]);
+        let fake = fake(
+            [
+                vec![attached(AttachmentState::Attached); lookups],
+                vec![(200, plan.to_string())],
+            ]
+            .concat(),
+        );
         let output = storctl(&fake.url, line);
         assert_eq!(output.status.code(), Some(2), "{line}: {}", err(&output));
         for word in ["node k1", "/dev/stor/db1", "is lost", "--force --yes"] {
