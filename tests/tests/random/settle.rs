@@ -8,7 +8,7 @@ use std::{fs, thread};
 use anyhow::{bail, ensure};
 use stor_api::objects::{
     BackupJob, ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState,
-    SnapshotState, Status, VolumeState,
+    SnapshotState, Status,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
@@ -40,9 +40,12 @@ impl World {
         self.until(UNSETTLED, Self::lift_restrictions)?;
         self.until(UNSETTLED, Self::unfinished_jobs)?;
         for (number, one) in self.view.trash.clone().iter().enumerate() {
-            let id = &one.volume.id;
-            if one.volume.state != VolumeState::Deleting {
-                self.insist(&format!("volume undelete {id} --as undeleted{number}"))?;
+            let step = format!("volume undelete {} --as undeleted{number}", one.volume.id);
+            // The others may be partly purged.
+            if self.model.kept.contains_key(&one.volume.id) {
+                self.insist(&step)?;
+            } else {
+                self.step(&step)?;
             }
         }
         self.read_everything()?;
