@@ -271,12 +271,19 @@ async fn remove(
             &format!("replica removal from volume {name}"),
             || async {
                 let volume = context.client.volume(name).await?;
-                let exists = volume.replicas.iter().any(|replica| replica.id == old.id);
-                Ok(if exists {
-                    PollResult::Pending(format!("the replica on {} is pending removal", old.node), None)
-                } else {
-                    PollResult::Done(volume)
-                })
+                let is_replaced = volume.replicas.iter().any(|new| new.replaces == Some(old.id));
+                match volume.replicas.iter().find(|replica| replica.id == old.id) {
+                    None => Ok(PollResult::Done(volume)),
+                    Some(replica) if replica.leaving || is_replaced => {
+                        let status = format!("the replica on {} is pending removal", old.node);
+                        Ok(PollResult::Pending(status, None))
+                    }
+                    Some(_) => Err(Failure::failed(format!(
+                        "the replica on {} was kept, because another replica has failed or was removed",
+                        old.node
+                    ))
+                    .help(format!("see `storctl replica list {name}`"))),
+                }
             },
         )
         .await?

@@ -69,7 +69,8 @@ pub const TEAMS: u32 = 17;
 /// Damage passes to snapshots, to retention and to all backups that share it. A replica is suspect until a scrub has
 /// checked it to the end, and a snapshot replica can be checked before a volume is made from it.
 pub const VERDICTS: u32 = 18;
-/// A deleted volume can stay in the trash, and a volume can be renamed.
+/// A deleted volume can stay in the trash, and a volume can be renamed. The removal of a replica never waits for
+/// more replicas than will remain.
 pub const TRASH: u32 = 19;
 
 /// `version` if a command uses the feature, and otherwise 0.

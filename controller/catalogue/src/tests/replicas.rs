@@ -293,6 +293,56 @@ async fn replica_move_is_idempotent_and_can_be_cancelled() {
     ));
 }
 
+/// Returns a catalogue with v1 attached, three replicas in sync and a minimum of 2.
+async fn with_three_in_sync(replaces: Option<u32>) -> Catalogue {
+    let (mut c, revision) = with_third_node().await;
+    let minimum = SetMinInSync {
+        name: "v1".into(),
+        expect: None,
+        min: 2,
+        explicit: true,
+    };
+    for action in [
+        Action::InitCluster { id: Uuid::max() },
+        Action::RaiseFeatureVersion { to: NEWEST },
+        Action::SetMinInSync(minimum),
+        Action::Attach(attach(1, "k1", 0)),
+        place_on_s3(revision, replaces),
+        observed("s3", 1, 2),
+        add(2, 0),
+    ] {
+        c.run(action).await.unwrap();
+    }
+    c
+}
+
+#[tokio::test]
+async fn replica_and_its_replacement_count_once_for_a_removal() {
+    let mut c = with_three_in_sync(Some(0)).await;
+    let refused = c.run(request_removal(1)).await;
+    assert!(
+        matches!(
+            refused,
+            Err(Rejected::View {
+                rejection: Rejection::TooFewInSync { left: 1, min: 2 },
+                ..
+            })
+        ),
+        "{refused:?}"
+    );
+    row(c.run(request_removal(0)).await);
+}
+
+#[tokio::test]
+async fn pending_removal_ends_when_the_minimum_needs_its_replica() {
+    let mut c = with_three_in_sync(None).await;
+    row(c.run(request_removal(0)).await);
+    row(c.run(remove(1, 1, EjectReason::Unreachable)).await);
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));
+    row(c.run(request_removal(1)).await);
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, false));
+}
+
 #[tokio::test]
 async fn replica_ids_are_never_reused() {
     let (mut c, revision) = with_third_node().await;

@@ -9,7 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, deci
 use super::{DELETE_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA, view_rejected};
 use crate::context::{Apply, ApplyResult, stale_placement};
 use crate::db::{query, statements};
-use crate::feature_version::{ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR};
+use crate::feature_version::{ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR, TRASH};
 use crate::objects::node::{self, EvacuationMode, Node};
 use crate::objects::volume::{Intent, Placement, Volume};
 use crate::outcome::{Kind, Object, Outcome};
@@ -100,14 +100,26 @@ impl Apply<'_> {
     pub(crate) async fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
         let volume = self.require_volume(id).await?;
         volume.ensure_may(Intent::ChangeReplicas)?;
-        let row = match decide(&volume.row, &Change::RequestRemoval { replica }) {
+        let mut row = match decide(&volume.row, &Change::RequestRemoval { replica }) {
             Ok(row) => row,
             // A repeated request.
             Err(Rejection::NothingToDo { .. }) => return Ok(Outcome::Unchanged),
             Err(rejection) => return Err(view_rejected(&volume, rejection).into()),
         };
+        let mut kept = Vec::new();
+        if self.feature_version >= TRASH {
+            ensure_minimum_after_replacements(&volume, replica)?;
+            kept = keep_for_minimum(&mut row);
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
+        }
+        for node in kept {
+            let message = format!(
+                "The replica of volume {} on node {node} is not removed, because too few others remain.",
+                volume.name
+            );
+            self.warn("replica-kept", &volume.object(), &message).await?;
         }
         let is_pending = row.replicas.contains_key(&replica);
         let row = self.store_row(&volume, row).await?;
@@ -206,6 +218,43 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         self.run(SET_NUMBERS, (replica.0 + 1, volume)).await
     }
+}
+
+/// Rejects a removal that meets the in-sync minimum only because both a replica and its replacement count.
+fn ensure_minimum_after_replacements(volume: &Volume, replica: ReplicaId) -> ApplyResult<()> {
+    let stays = |id: &ReplicaId| {
+        let member = volume.row.replicas.get(id).filter(|_| *id != replica);
+        member.is_some_and(|member| member.state == SyncState::InSync && !member.pending_removal)
+    };
+    let replacements = volume.locations.iter().filter(|(new, _)| stays(new));
+    let replaced: Vec<_> = replacements.filter_map(|(_, new)| new.replaces).collect();
+    if replaced.contains(&replica) {
+        return Ok(());
+    }
+    let mut row = volume.row.clone();
+    for (id, member) in &mut row.replicas {
+        member.pending_removal |= replaced.contains(id);
+    }
+    decide(&row, &Change::RequestRemoval { replica })
+        .map(drop)
+        .map_err(|rejection| view_rejected(volume, rejection).into())
+}
+
+/// Ends the pending removals that could never complete, because fewer replicas than the minimum would remain. Returns
+/// their nodes.
+fn keep_for_minimum(row: &mut VolumeRow) -> Vec<String> {
+    let minimum = row.effective_min_in_sync();
+    let (leaving, staying): (Vec<_>, Vec<_>) = row
+        .replicas
+        .values_mut()
+        .partition(|member| member.pending_removal);
+    let needed = leaving.into_iter().take(minimum.saturating_sub(staying.len()));
+    needed
+        .map(|member| {
+            member.pending_removal = false;
+            member.node.clone()
+        })
+        .collect()
 }
 
 /// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
