@@ -58,6 +58,10 @@ impl Features {
     /// lineage of backups and the proxy and addressing style of remotes.
     pub const MIRRORS: Self = Self(1 << 26);
 
+    /// The satellite stores the sequence number and the configuration of a backup, exchanges site files, and claims
+    /// promotions.
+    pub const SITES: Self = Self(1 << 27);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -74,6 +78,7 @@ impl Features {
             | Self::FREEZE.0
             | Self::TARGETS.0
             | Self::MIRRORS.0
+            | Self::SITES.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );

@@ -154,10 +154,21 @@ impl<R: Clone> Change<'_, R> {
         self.context.confirm_risks(&self.plan_to_ask().await?, command)
     }
 
-    /// Like [`Context::confirm`], with the steps of the plan and a `warning` as the question.
+    /// Like [`Context::confirm`], with the steps and the notes of the plan and a `warning` as the question.
     pub async fn confirm_plan(&self, warning: &str, command: &str) -> Result<(), Failure> {
+        let plan = self.plan_to_ask().await?;
+        let notes: Vec<_> = plan
+            .notes
+            .iter()
+            .map(|text| format!("note: {}\n", printable(text)))
+            .collect();
         self.context
-            .confirm(&(steps(&self.plan_to_ask().await?.plan) + warning), command)
+            .confirm(&(steps(&plan.plan) + &notes.concat() + warning), command)
+    }
+
+    /// Sends a change whose response has the notes of its plan, and whose consequences, if any, were confirmed.
+    pub async fn send_without_plan(self) -> Result<R, Failure> {
+        Ok(self.context.client.send(self.call).await?)
     }
 
     pub async fn send(self) -> Result<R, Failure> {

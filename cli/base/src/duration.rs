@@ -24,10 +24,10 @@ pub fn short_time(time: &str) -> String {
 /// Formats the age of an RFC 3339 timestamp, as in `3 s ago`.
 pub fn age(time: &str, now: jiff::Timestamp) -> Option<String> {
     let then = time.parse::<jiff::Timestamp>().ok()?;
-    let seconds = now.as_second().saturating_sub(then.as_second());
-    Some(match u64::try_from(seconds) {
-        Ok(0) | Err(_) => "now".to_owned(),
-        Ok(seconds) => format!("{} ago", rounded(seconds)),
+    Some(match stor_input::duration::age(then, now) {
+        None => "unknown age".to_owned(),
+        Some(0) => "now".to_owned(),
+        Some(seconds) => format!("{} ago", rounded(seconds)),
     })
 }
 

@@ -251,6 +251,7 @@ impl Subject {
                 let names: Vec<_> = args.volumes.iter().map(|one| &*one.name).collect();
                 named(args.switch.word(), format!(" {}", names.join(" ")))
             }
+            Action::SetMirrorGroup(group) => named(&group.membership.name, format!(" in {}", group.remote)),
             Action::LogIn(new) => named(&new.id, format!(" as {}", new.role.word())),
             Action::SetOidc { settings } => {
                 named(settings.as_ref().map_or("none", |new| &new.issuer), String::new())

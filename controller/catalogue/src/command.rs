@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
-    LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SLOW_REPLICAS,
+    LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS,
     SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
 };
 use crate::objects::{
@@ -274,14 +274,21 @@ commands! {
     /// Creates an empty standby volume.
     CreateMirror(args: Box<mirror::CreateMirror>) => create_mirror(args), since MIRRORS;
     /// Changes the role of volumes.
-    SwitchMirrors(args: mirror::SwitchMirrors) => switch_mirrors(args), since MIRRORS;
+    SwitchMirrors(args: mirror::SwitchMirrors)
+        => switch_mirrors(args), since MIRRORS.max(when(args.volumes.iter().any(|one| one.has_conflict), SITES));
     /// Takes the leader's next step for a mirror or a group of them.
-    AdvanceMirrors(args: mirror::AdvanceMirrors) => advance_mirrors(args), since MIRRORS;
+    AdvanceMirrors(args: mirror::AdvanceMirrors) => advance_mirrors(args), since args.step.required_version();
     /// Deletes a mirror. Its volume is kept.
     DeleteMirror {
         /// Volume name.
         name: String,
     } => delete_mirror(name), since MIRRORS;
+    /// Creates or changes a mirror group, if it still has the revision in the argument.
+    SetMirrorGroup(group: Box<mirror::MirrorGroup>) => set_mirror_group(group), since SITES;
+    /// Deletes a mirror group and the mirrors of its members.
+    DeleteMirrorGroup(args: mirror::DeleteMirrorGroup) => delete_mirror_group(args), since SITES;
+    /// Creates a volume from the applied snapshot of each of several standbys, or none.
+    CloneStandbys(args: mirror::CloneStandbys) => clone_standbys(args), since SITES;
 
     /// Registers a node.
     RegisterNode(spec: node::StoredNodeSpec) => register_node(spec), since 0;
@@ -408,6 +415,8 @@ commands! {
     StartScheduleRun(args: schedule::StartScheduleRun) => start_schedule_run(args, false), since SCHEDULES;
     /// Requests the next snapshots of a run.
     ContinueScheduleRun(batch: schedule::RunBatch) => continue_schedule_run(batch), since SCHEDULES;
+    /// Plans the runs of a schedule from now, because a wrong clock has left it with a time in the future.
+    RewindSchedule(args: schedule::RewindSchedule) => rewind_schedule(args), since SITES;
     /// Applies a schedule's retention rules to one volume.
     PruneSnapshots(args: schedule::PruneSnapshots)
         => prune_snapshots(args.schedule, args.after, &args.expired), since SCHEDULES;

@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = TRASH;
+pub const NEWEST: u32 = SITES;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -72,6 +72,9 @@ pub const VERDICTS: u32 = 18;
 /// A deleted volume can stay in the trash, and a volume can be renamed. The removal of a replica never waits for
 /// more replicas than will remain.
 pub const TRASH: u32 = 19;
+/// Snapshots have sequence numbers, and backups carry the configuration of their volumes. Mirrors form groups, and a
+/// schedule can be rewound.
+pub const SITES: u32 = 20;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

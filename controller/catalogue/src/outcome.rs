@@ -81,6 +81,8 @@ pub enum Kind {
     Webhook,
     /// A mirror.
     Mirror,
+    /// The mirrors of the volumes that a schedule backs up at one instant.
+    MirrorGroup,
     /// A volume in the trash.
     DeletedVolume,
 }
@@ -111,6 +113,7 @@ impl Kind {
             Self::Target => "target",
             Self::Webhook => "webhook",
             Self::Mirror => "mirror",
+            Self::MirrorGroup => "mirror group",
             Self::DeletedVolume => "deleted volume",
         }
     }

@@ -118,8 +118,9 @@ pub(crate) fn age(value: &str) -> Markup {
     let Ok(then) = value.parse::<jiff::Timestamp>() else {
         return text(value);
     };
-    let seconds = (jiff::Timestamp::now().as_second() - then.as_second()).max(0);
-    html! { time datetime=(value) title=(value) { (duration(seconds.unsigned_abs())) " ago" } }
+    let age = stor_input::duration::age(then, jiff::Timestamp::now());
+    let label = age.map_or_else(|| "unknown age".to_owned(), |seconds| duration(seconds) + " ago");
+    html! { time datetime=(value) title=(value) { (label) } }
 }
 
 fn duration(seconds: u64) -> String {

@@ -42,6 +42,8 @@ pub struct Timeouts {
     pub locality_delay: Duration,
     /// How long a change of the health checks must last before webhooks report it. It outlasts a restart.
     pub webhook_delay: Duration,
+    /// Time between two reads of a remote for a mirror. A failed step is retried after three times as long.
+    pub mirror_poll: Duration,
 }
 
 impl Default for Timeouts {
@@ -52,6 +54,7 @@ impl Default for Timeouts {
             transfer_lease: Duration::from_secs(90),
             locality_delay: Duration::from_mins(5),
             webhook_delay: Duration::from_secs(30),
+            mirror_poll: Duration::from_secs(10),
         }
     }
 }
@@ -69,6 +72,7 @@ impl Timeouts {
                 "transfer-lease" => &mut timeouts.transfer_lease,
                 "locality-delay" => &mut timeouts.locality_delay,
                 "webhook-delay" => &mut timeouts.webhook_delay,
+                "mirror-poll" => &mut timeouts.mirror_poll,
                 _ => return None,
             };
             *timeout = Duration::from_secs(seconds.parse::<NonZeroU16>().ok()?.get().into());

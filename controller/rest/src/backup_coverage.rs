@@ -101,6 +101,8 @@ pub(crate) fn needs_backups(volume: &VolumeDetails) -> bool {
     !volume.standby && !volume.retired && volume.state != VolumeState::Deleting
 }
 
+/// The time of the last backup's data, unless that is in the future and therefore unknown.
 pub(crate) fn last_backup_time(volume: &VolumeDetails) -> Option<Timestamp> {
-    volume.last_backup.as_ref()?.created.parse().ok()
+    let time = volume.last_backup.as_ref()?.created.parse().ok()?;
+    stor_input::duration::age(time, Timestamp::now()).map(|_| time)
 }

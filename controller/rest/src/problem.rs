@@ -151,12 +151,17 @@ impl Failure {
             | Kind::Remote
             | Kind::Target
             | Kind::Webhook
-            | Kind::Mirror
             | Kind::Backup
             | Kind::Token => {
                 format!("run `storctl {} list` to see what exists", kind.word())
             }
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
+            Kind::Mirror => "run `storctl mirror list` to see what exists; after a forced promotion elsewhere, a former \
+                primary needs `storctl mirror rejoin`"
+                .to_owned(),
+            Kind::MirrorGroup => "run `storctl mirror groups` to see the followed groups; a group is a schedule \
+                with --group and --remote in another cluster, and one of release 0.3.0 needs the mirror of one member first"
+                .to_owned(),
             Kind::DeletedVolume => "run `storctl volume list --deleted` to see the trash".to_owned(),
             Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
             Kind::Transfer => "a transfer ends when its client is silent; start it again".to_owned(),
@@ -380,7 +385,7 @@ impl From<Rejected> for Failure {
                 | Kind::BackupJob
                 | Kind::Transfer
                 | Kind::Tenant
-                | Kind::Target | Kind::Mirror
+                | Kind::Target | Kind::Mirror | Kind::MirrorGroup
                 | Kind::Class
                 | Kind::Volume
                 | Kind::DeletedVolume
@@ -413,7 +418,7 @@ impl From<Rejected> for Failure {
                         "retry when the operation that uses the snapshot has finished".to_owned()
                     }
                     Kind::Remote => {
-                        "delete its schedules and mirrors, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
+                        "delete its schedules, mirrors and mirror groups, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
                     }
                     Kind::Class => {
                         format!("an administrator can remove it: storctl class set {name} --max-iops 0 --max-bandwidth 0")
@@ -423,7 +428,7 @@ impl From<Rejected> for Failure {
                     | Kind::Backup
                     | Kind::Annotation
                     | Kind::Network
-                    | Kind::Target | Kind::Mirror
+                    | Kind::Target | Kind::Mirror | Kind::MirrorGroup
                     | Kind::BackupJob
                     | Kind::Transfer
                     | Kind::Attachment

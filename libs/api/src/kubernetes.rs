@@ -64,6 +64,23 @@ impl VolumeDetails {
     }
 }
 
+/// The properties of a claim for a copy of the volume. Its PersistentVolume and its namespace end with `-SUFFIX`, so
+/// the workload's manifests fit the copy, and the original claim stays free.
+pub fn claim_of_copy(properties: &BTreeMap<String, String>, suffix: &str) -> BTreeMap<String, String> {
+    let copy = |(key, value): (&String, &String)| match key.as_str() {
+        NAMESPACE | VOLUME => Some((key.clone(), format!("{value}-{suffix}"))),
+        CLAIM | FILE_SYSTEM | ACCESS_MODES | MOUNT_OPTIONS => Some((key.clone(), value.clone())),
+        _ => None,
+    };
+    let mut claim: BTreeMap<_, _> = properties.iter().filter_map(copy).collect();
+    if claim.contains_key(CLAIM) {
+        claim
+            .entry(NAMESPACE.to_owned())
+            .or_insert_with(|| format!("default-{suffix}"));
+    }
+    claim
+}
+
 /// What the manifests need of a volume.
 struct Claimed<'a> {
     name: &'a str,

@@ -48,7 +48,10 @@ pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
 pub use login::{GroupMapping, Login, LoginMethods, LoginRequest, OidcSettings, Session};
-pub use mirror::{Mirror, MirrorSpec, MirrorState, MirrorSwitch, MirrorsSwitched};
+pub use mirror::{
+    Drill, DrillSpec, Mirror, MirrorGroup, MirrorGroupMember, MirrorGroupSpec, MirrorSpec, MirrorState,
+    MirrorSwitch, MirrorsSwitched,
+};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
     Transport,

@@ -19,7 +19,8 @@ use crate::record::{BackupName, Record};
 use crate::volume::{CONCURRENT_READS, Volume};
 
 const MAX_BRANCHES: usize = 8;
-const MAX_RECORDS_PER_BRANCH: usize = 8;
+/// Applies to the newest records of a branch, to those of groups, and to the first ones of further schedules.
+const MAX_RECORDS_PER_KIND: usize = 8;
 
 /// Selects the volume of a [`History`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -139,9 +140,27 @@ pub(crate) async fn poll(volume: &Volume, query: &HistoryQuery) -> Result<Histor
     let newest = all
         .chunk_by(|left, right| left.description.branch() == right.description.branch())
         .take(MAX_BRANCHES)
-        .flat_map(|branch| branch.iter().take(MAX_RECORDS_PER_BRANCH));
+        .flat_map(select);
     Ok(History {
         records: (fingerprint != query.known).then(|| newest.cloned().collect()),
         fingerprint,
     })
+}
+
+/// Selects from the records of a branch, which are ordered newest first. A frequent schedule must hide neither the
+/// backups of a group nor the other schedules.
+fn select(branch: &[Record]) -> impl Iterator<Item = &Record> {
+    let (mut grouped, mut schedules) = (0, BTreeSet::new());
+    let selected = branch.iter().enumerate().filter(move |(index, record)| {
+        let backup = &record.description;
+        grouped += usize::from(backup.group.is_some());
+        let is_first_run = backup
+            .run
+            .as_ref()
+            .is_some_and(|run| schedules.insert(run.schedule_id));
+        *index < MAX_RECORDS_PER_KIND
+            || backup.group.is_some() && grouped <= MAX_RECORDS_PER_KIND
+            || is_first_run && schedules.len() <= MAX_RECORDS_PER_KIND
+    });
+    selected.map(|(_, record)| record)
 }

@@ -18,6 +18,7 @@ use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
 pub use crate::restore::Overwrite;
 use crate::settings::Settings;
+use crate::site::{Claim, Exchange, Sites};
 use crate::volume::Volume;
 
 /// What a job does.
@@ -184,6 +185,10 @@ pub enum Operation {
     List(Query),
     /// Find the newest backups of a volume, from all clusters.
     History(HistoryQuery),
+    /// Write this cluster's site file, and read those of the others.
+    Exchange(Exchange),
+    /// Reserve promotions for this cluster.
+    Claim(Claim),
 }
 
 /// The response to a [`Request`].
@@ -204,6 +209,12 @@ pub struct Reply {
     /// The result of [`Operation::History`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,
+    /// The result of [`Operation::Exchange`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<Sites>,
+    /// The result of [`Operation::Claim`]: the cluster that has the right to promote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claimant: Option<Uuid>,
 }
 
 /// An error in the form in which it is sent.
@@ -233,6 +244,12 @@ pub struct OwnedBackup {
     pub snapshot_id: Uuid,
     /// The planned time of its run, in Unix seconds.
     pub planned: i64,
+    /// Its generation and its sequence number, if the new backup has such a number. They outrank `planned`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank: Option<(u32, Option<u64>)>,
+    /// No run has made it: it announces a change of role.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_marker: bool,
     /// Its manifest or one of its packs is missing or known to be damaged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_damaged: bool,
@@ -271,6 +288,9 @@ pub struct Summary {
     /// The backup has read data that no replica of the snapshot can verify.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unverified: bool,
+    /// After a backup: the highest sequence number in its branch, if that exceeds its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub higher_sequence: Option<u64>,
 }
 
 /// The backups of a volume that need suspect packs, each with its snapshot ID.
@@ -317,7 +337,7 @@ impl Findings {
         Ok(findings)
     }
 
-    /// Keeps the newest backups of each list, so that the report stays small.
+    /// Keeps a part of each list, so that the report stays small.
     fn limited(mut self) -> Self {
         for list in [&mut self.damaged, &mut self.cleared] {
             list.sort_by_key(|(_, snapshot)| std::cmp::Reverse(*snapshot));
@@ -356,6 +376,9 @@ impl Summary {
         let mut all = all_records(&volume, &new.backup.volume).await?;
         summary.record = new.run.as_ref().map(|_| record.clone());
         summary.rival = rival_of(new, &all);
+        let branch = all.iter().filter(|one| one.description.branch() == new.branch());
+        let highest = branch.filter_map(|one| one.description.sequence).max();
+        summary.higher_sequence = highest.filter(|_| highest > new.sequence);
         let findings = Findings::examine(&volume, &mut all).await?;
         let series = all
             .into_iter()
@@ -365,6 +388,13 @@ impl Summary {
             let key = (record.description.backup.clone(), record.description.snapshot_id);
             summary.owned.push(OwnedBackup {
                 is_damaged: findings.damaged.contains(&key),
+                is_marker: record.description.run.is_none(),
+                rank: new.sequence.map(|_| {
+                    (
+                        record.description.lineage.generation(),
+                        record.description.sequence,
+                    )
+                }),
                 name: record.description.backup.name,
                 snapshot_id: record.description.snapshot_id,
                 planned,

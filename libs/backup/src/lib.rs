@@ -27,6 +27,7 @@ mod record;
 mod repository;
 mod restore;
 mod settings;
+pub mod site;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ mod volume;
 pub use data::{FileSink, FileSource, Sink, Source, Target};
 pub use error::{Error, ErrorKind};
 pub use format::CHUNK_SIZE;
+pub use format::records::MAX_DESCRIPTION_BYTES;
 pub use progress::{Progress, Throttle};
 pub use record::{BackupName, Description, Entry, Listing, Query, Record, Run, lineage};
 pub use repository::Repository;

@@ -35,8 +35,11 @@ pub struct Description {
     pub backup: BackupName,
     /// ID of the volume. Only backups with the same ID share data.
     pub volume_id: Uuid,
-    /// ID of the snapshot. Later snapshots have greater IDs.
+    /// ID of the snapshot.
     pub snapshot_id: Uuid,
+    /// Orders the snapshots of a cluster. Releases before 0.4.0 wrote none, and ordered them by their IDs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
     /// ID of the cluster.
     pub cluster_id: Uuid,
     /// Size of the data in bytes.
@@ -68,9 +71,12 @@ pub struct Description {
     /// The volumes that were captured at the same instant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Group>,
-    /// The settings of the run's schedule, as the catalogue stores them. A promotion recreates it from these.
+    /// The settings of the run's schedule, as the catalogue stores them. Release 0.3.0 recreates it from these.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<serde_json::Value>,
+    /// The further settings of the volume and all its schedules, which its standbys adopt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configuration: Option<serde_json::Value>,
     /// A further base for finding the changed blocks. A record does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alias: Option<Alias>,

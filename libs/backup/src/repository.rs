@@ -37,7 +37,7 @@ pub struct Repository {
     pub(crate) store: Store,
     pub(crate) tuning: Tuning,
     id: Uuid,
-    keys: Arc<Keys>,
+    pub(crate) keys: Arc<Keys>,
     throttle: Arc<Throttle>,
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::{Span, SpanRelativeTo};
+use jiff::{Span, SpanRelativeTo, Timestamp};
 
 use crate::InvalidValue;
 
@@ -12,6 +12,16 @@ pub const SECOND: Duration = Duration::from_secs(1);
 pub const MINUTE: Duration = Duration::from_mins(1);
 /// A unit for [`parse`] and [`parse_count`]. A day is always 24 hours.
 pub const DAY: Duration = Duration::from_hours(24);
+
+/// How far two clocks may differ before a time counts as being in the future.
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_mins(5);
+
+/// The seconds since `time`. A time in the future came from a wrong clock, so its age is unknown.
+pub fn age(time: Timestamp, now: Timestamp) -> Option<u64> {
+    let seconds = now.as_second() - time.as_second();
+    let is_near = seconds.unsigned_abs() <= MAX_CLOCK_SKEW.as_secs();
+    u64::try_from(seconds).ok().or(is_near.then_some(0))
+}
 
 /// Parses a duration. A number without a unit counts in `unit`. Letter case is ignored, so `1M` is a minute.
 pub fn parse(text: &str, unit: Duration) -> Result<Duration, InvalidValue> {
@@ -113,6 +123,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn time_in_the_future_has_no_age() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let ages = [990, 1000, 1300, 1301].map(|time| age(at(time), at(1000)));
+        assert_eq!(ages, [Some(10), Some(0), Some(0), None]);
+    }
 
     #[test]
     fn common_spellings_are_accepted() {

@@ -41,9 +41,7 @@ async fn perform(encoded: &[u8]) -> Response {
     let permit = PERMITS.acquire().await;
     let repository = match operation {
         Operation::Create => Repository::create(&settings, Patience::Interactive).await?,
-        Operation::Open | Operation::List(_) | Operation::History(_) => {
-            Repository::open(&settings, Patience::Interactive).await?
-        }
+        _ => Repository::open(&settings, Patience::Interactive).await?,
     };
     drop(permit);
     let mut reply = Reply {
@@ -56,6 +54,8 @@ async fn perform(encoded: &[u8]) -> Response {
         }
         Operation::List(query) => reply.listing = repository.list(&query).await?,
         Operation::History(query) => reply.history = Some(repository.history(&query).await?),
+        Operation::Exchange(request) => reply.sites = Some(Box::pin(repository.exchange(&request)).await?),
+        Operation::Claim(claim) => reply.claimant = Some(Box::pin(repository.claim(&claim)).await?),
     }
     Ok(reply)
 }

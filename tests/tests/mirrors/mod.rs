@@ -4,6 +4,7 @@
 
 mod cost;
 mod database;
+mod groups;
 mod in_place;
 mod promotion;
 mod runbook;

@@ -64,6 +64,7 @@ fn two_primaries_are_reported_and_keep_their_data() -> anyhow::Result<()> {
             a.ok(&format!("backup verify {backup}"))?;
         }
 
+        a.refused("mirror promote db1", "rejoin")?;
         fill(first, 6, 7)?;
         let (diverged, expected) = (a.digest("db1")?, b.digest("db1")?);
         a.ok("mirror rejoin db1 --yes")?;

@@ -55,6 +55,7 @@ fn runbook_works_as_written() -> anyhow::Result<()> {
         follow(set_up)?;
         follow(drill)?;
         b.check("db1-drill", content[0])?;
+        b.check("log1-drill", content[1])?;
         follow(end_drill)?;
 
         let content = work(a, 2)?;

@@ -116,6 +116,10 @@ fn standby_that_cannot_grow_is_reported_at_once() -> anyhow::Result<()> {
         a.run_schedule("db1")?;
         let check = b.wait_check("MIRROR_FAILING")?;
         ensure!(check.message.contains("cannot grow"), "{check:?}");
+        wait::until(wait::LONG, "the primary knows", || {
+            Ok(a.refused("mirror demote db1 --dry-run", "cannot grow").is_ok())
+        })?;
+        a.refused("mirror demote db1", "able to take over")?;
         for node in ["s1", "s2", "s3"] {
             b.ok(&format!("pool set sp01 --node {node} --overprovision 4"))?;
         }

@@ -7,6 +7,7 @@ use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::lossy::rng::LossRng;
 
 use super::operations::{DELETING, FEATURES, Group, OPERATIONS, REACTIONS, RESTARTS, SOAK_FAULTS};
+use super::site::Site;
 use super::verdicts::Outcome;
 use super::world::{SCHEDULED, World};
 
@@ -130,7 +131,7 @@ impl Draw {
             self.nth = self.pick(&[0, 0, 1, 1, 2]);
         }
         let operation = self.operation();
-        if operation.0 == Group::Names && !world.site.has_command("volume undelete")? {
+        if operation.0 == Group::Names && !Site::has_command("volume undelete")? {
             return Ok(());
         }
         self.last = Some(operation);

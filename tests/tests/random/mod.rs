@@ -20,6 +20,7 @@ mod operations;
 mod settle;
 mod shrink;
 mod site;
+mod sites;
 mod soak;
 mod verdicts;
 mod world;
@@ -118,7 +119,7 @@ fn report((world, result): Run) -> anyhow::Result<Summary> {
 /// Makes each named run on a cluster of its own, several at a time.
 fn run_all<T: Sync>(
     runs: &[(String, T)],
-    run: impl Fn(&T) -> anyhow::Result<Run> + Sync,
+    run: impl Fn(&T) -> anyhow::Result<Summary> + Sync,
 ) -> anyhow::Result<Summary> {
     let (next, start) = (AtomicUsize::new(0), Instant::now());
     let work = || {
@@ -127,7 +128,7 @@ fn run_all<T: Sync>(
             // The logs of a cluster are named after its thread.
             let result = thread::scope(|scope| {
                 let thread = thread::Builder::new().name(format!("random-{name}"));
-                let thread = thread.spawn_scoped(scope, || run(input).and_then(report))?;
+                let thread = thread.spawn_scoped(scope, || run(input))?;
                 thread.join().map_err(|_| anyhow!("the test panicked"))?
             });
             let verdict = result
@@ -164,14 +165,17 @@ fn run_all<T: Sync>(
     Ok(summary)
 }
 
+fn named_seeds(first: u64, count: u64) -> Vec<(String, u64)> {
+    (first..first + count)
+        .map(|seed| (seed.to_string(), seed))
+        .collect()
+}
+
 fn run_seeds(first: u64, count: u64) -> anyhow::Result<()> {
     if !can_run() {
         return Ok(());
     }
-    let seeds: Vec<_> = (first..first + count)
-        .map(|seed| (seed.to_string(), seed))
-        .collect();
-    let summary = run_all(&seeds, |seed| run_seed(*seed))?;
+    let summary = run_all(&named_seeds(first, count), |seed| report(run_seed(*seed)?))?;
     let untested: Vec<_> = OPERATIONS
         .iter()
         .filter(|(_, _, template)| !summary.has_succeeded(template))
@@ -194,6 +198,23 @@ fn fresh_seeds_keep_the_invariants() -> anyhow::Result<()> {
 }
 
 #[test]
+fn two_sites_keep_the_application_whole() -> anyhow::Result<()> {
+    if can_run() {
+        let count = setting("SEEDS", 6)?;
+        let summary = run_all(&named_seeds(fresh_seed()?, count), |seed| sites::run(*seed))?;
+        let untested: Vec<_> = sites::STEPS
+            .iter()
+            .filter(|(_, step)| !summary.has_succeeded(step))
+            .collect();
+        ensure!(
+            count < sites::SEEDS_FOR_ALL_STEPS || untested.is_empty(),
+            "these never succeeded: {untested:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn saved_lists_keep_the_invariants() -> anyhow::Result<()> {
     let saved = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/random/lists"));
     let path = env::var_os("STOR_RANDOM_STEPS").map_or(saved, PathBuf::from);
@@ -209,7 +230,7 @@ fn saved_lists_keep_the_invariants() -> anyhow::Result<()> {
         }
     }
     if can_run() {
-        run_all(&lists, |steps| replay(steps))?;
+        run_all(&lists, |steps| report(replay(steps)?))?;
     }
     Ok(())
 }

@@ -184,7 +184,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("the model has no keys; see the suite `encryption`", &["volume rekey"]),
     ("they need two builds; see the suite `upgrade`", &["engine"]),
     ("they need a kernel with a SCSI or NVMe target; see the suite `kernel`", &["target"]),
-    ("they need a second site", &["mirror"]),
+    ("the runs with two sites draw them", &["mirror"]),
 ];
 
 /// The reference of `storctl` is generated from its command tree, and a test keeps it current.

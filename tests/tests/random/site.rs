@@ -1,7 +1,7 @@
 //! One cluster as its operator sees it: through `storctl -o json`, so that any release can be tested.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use stor_api::objects::{Backup, ReplicaState, Snapshot, SnapshotState, VolumeDetails, VolumeState};
-use stor_tests::cluster::{Cluster, POOL, STORAGE, Setup};
+use stor_tests::cluster::{self, Cluster, POOL, STORAGE, Setup};
 use stor_tests::{reflink, wait};
 
 use super::verdicts::Outcome;
@@ -120,11 +120,17 @@ impl Site {
             }
             Ok(())
         })?;
+        let remote = cluster.scratch().join("remote");
+        Self::with_remote(cluster, &remote)
+    }
+
+    /// Gives a cluster the remote `r`.
+    pub(super) fn with_remote(cluster: Cluster, remote: &Path) -> anyhow::Result<Self> {
         let site = Self {
             cluster,
             patience: wait::LONG,
         };
-        let answer = site.storctl(&format!("remote create r file://{}", site.remote().display()))?;
+        let answer = site.storctl(&format!("remote create r file://{}", remote.display()))?;
         ensure!(answer.outcome == Outcome::Done, "{}", answer.stderr);
         Ok(site)
     }
@@ -143,8 +149,8 @@ impl Site {
     }
 
     /// Whether the release under test has a command.
-    pub(super) fn has_command(&self, command: &str) -> anyhow::Result<bool> {
-        let mut help = Command::new(self.cluster.program("storctl"));
+    pub(super) fn has_command(command: &str) -> anyhow::Result<bool> {
+        let mut help = Command::new(cluster::built("storctl")?);
         Ok(help
             .args(command.split(' '))
             .arg("--help")

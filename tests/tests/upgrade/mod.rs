@@ -4,6 +4,7 @@
 
 mod canary;
 mod release;
+mod sites;
 
 use anyhow::ensure;
 use stor_api::client::Filter;

@@ -196,7 +196,7 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
 }
 
 /// The directory with the programs of a release.
-fn programs(version: &str) -> anyhow::Result<PathBuf> {
+pub(super) fn programs(version: &str) -> anyhow::Result<PathBuf> {
     let cache = || PathBuf::from(var_os("HOME").unwrap_or_default()).join(".cache/stor/releases");
     let programs = var_os(RELEASES_VAR)
         .map_or_else(cache, PathBuf::from)

@@ -106,6 +106,7 @@ replica move b --from s1 --to s9
 engine rollback b
 backup cancel 0191d5b4-0000-7000-8000-000000000001
 mirror create m --remote r --source a
+mirror drill --group g
 mirror demote a
 mirror promote a
 mirror rejoin a
@@ -123,7 +124,7 @@ oidc delete
 session delete --user ann";
 
 /// The last words of the commands that only read, or that change only the machine that they run on.
-const NO_CHANGE: &str = "list describe show jobs check ok-to-stop unclaimed fsck status wait dump diff top console \
+const NO_CHANGE: &str = "list describe show jobs groups check ok-to-stop unclaimed fsck status wait dump diff top console \
                          support-bundle version man completion quickstart init join login logout";
 
 #[test]

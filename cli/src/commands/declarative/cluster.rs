@@ -78,6 +78,7 @@ pub(super) async fn undeclarable(context: &Context) -> Result<Vec<(&'static str,
     for (noun, path) in [
         ("targets", "targets"),
         ("mirrors", "mirrors"),
+        ("mirror groups", "mirror-groups"),
         ("webhooks", "webhooks"),
         ("tokens", "tokens"),
         ("volumes in the trash", "trash"),

@@ -1,5 +1,6 @@
 //! The `storctl mirror` commands.
 
+mod group;
 mod render;
 mod switch;
 mod wait;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use stor_api::calls;
-use stor_api::objects::{MirrorSpec, MirrorState};
+use stor_api::objects::{DrillSpec, MirrorGroupSpec, MirrorSpec, MirrorState};
 use switch::Volumes;
 
 use crate::commands::backup::select_remote;
@@ -22,10 +23,21 @@ use crate::parse;
 /// Subcommands of `storctl mirror`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MirrorVerb {
-    /// Create a standby volume that follows the backups of a volume in another cluster
+    /// Create standby volumes that follow the backups of a volume or a group in another cluster
     Create(CreateArgs),
     /// List mirrors, and how old the data of each standby is
     List,
+    /// List the groups, their members, and how this cluster differs from their primaries
+    Groups,
+    /// Clone the standbys of a group from one instant, and print their Kubernetes PersistentVolumes and claims
+    Drill {
+        /// Group name
+        #[arg(long, value_parser = parse::existing)]
+        group: String,
+        /// End of the names of the clones and of their namespaces [default: drill]
+        #[arg(long)]
+        suffix: Option<String>,
+    },
     /// Show the details of a mirror
     Describe {
         /// Mirror name
@@ -45,6 +57,9 @@ pub(crate) enum MirrorVerb {
         /// ID of the only other cluster that may promote without --force [default: any]
         #[arg(long, value_name = "CLUSTER-ID")]
         successor: Option<String>,
+        /// Demote even if the other clusters report that they cannot take over
+        #[arg(long)]
+        force: bool,
     },
     /// Make standbys the primaries, and print their Kubernetes PersistentVolumes and claims
     Promote {
@@ -65,8 +80,11 @@ pub(crate) enum MirrorVerb {
     /// Stop mirroring a volume; the volume and its backups are kept
     Delete {
         /// Mirror names
-        #[arg(required = true, value_name = "NAME", add = completion::mirrors(), value_parser = parse::existing)]
+        #[arg(required_unless_present = "group", value_name = "NAME", add = completion::mirrors(), value_parser = parse::existing)]
         names: Vec<String>,
+        /// Stop following this group, and delete the mirrors of all its members
+        #[arg(long, conflicts_with = "names", value_parser = parse::existing)]
+        group: Option<String>,
     },
 }
 
@@ -74,14 +92,17 @@ pub(crate) enum MirrorVerb {
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// Name of the mirror and of its new volume
-    #[arg(value_parser = parse::volume_name)]
-    name: String,
+    #[arg(required_unless_present = "group", value_parser = parse::volume_name)]
+    name: Option<String>,
+    /// Follow all present and later volumes of this group schedule in the other cluster, under their own names
+    #[arg(long, value_name = "SCHEDULE", conflicts_with_all = ["name", "source", "tenant"], value_parser = parse::existing)]
+    group: Option<String>,
     /// Remote to which the other cluster backs up [default: the only remote]
     #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
     remote: Option<String>,
     /// Name of the volume in the other cluster; if several had that name, one of its backups as VOLUME@NAME
-    #[arg(long, value_name = "VOLUME", value_parser = parse::existing)]
-    source: String,
+    #[arg(long, required_unless_present = "group", value_name = "VOLUME", value_parser = parse::existing)]
+    source: Option<String>,
     /// Tenant that owns the source, if several have a volume of this name
     #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: Option<String>,
@@ -108,6 +129,15 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
             let empty = "no mirrors found; see `storctl mirror create --help`";
             out.list(client.mirrors().await?, empty, render::table)
         }
+        MirrorVerb::Groups => {
+            let empty = "no mirror groups found; see `storctl mirror create --help`";
+            out.list(client.mirror_groups().await?, empty, render::group_table)
+        }
+        MirrorVerb::Drill { group, suffix } => {
+            let mut spec = DrillSpec::default();
+            (spec.group, spec.suffix) = (group, suffix);
+            group::drill(context, &spec).await
+        }
         MirrorVerb::Describe { name, manifests } => out.object(&client.mirror(&name).await?, |mirror| {
             if manifests {
                 mirror.manifests()
@@ -119,10 +149,14 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
             volumes,
             remote,
             successor,
-        } => switch::demote(context, volumes, remote, successor).await,
+            force,
+        } => switch::demote(context, volumes, remote, successor, force).await,
         MirrorVerb::Promote { volumes, force } => switch::promote(context, volumes, force).await,
         MirrorVerb::Rejoin { volumes, remote } => switch::rejoin(context, volumes, remote).await,
-        MirrorVerb::Delete { names } => {
+        MirrorVerb::Delete {
+            group: Some(name), ..
+        } => group::delete(context, &name).await,
+        MirrorVerb::Delete { names, .. } => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)
                 .await
@@ -131,19 +165,23 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let lookup = context.client.mirror(&args.name).await;
+    let max_age_seconds = args.max_age.map(|age| age.as_secs());
+    if let Some(name) = args.group {
+        let mut spec = MirrorGroupSpec::default();
+        (spec.name, spec.remote) = (name, select_remote(context, args.remote.as_deref()).await?);
+        (spec.class, spec.replicas, spec.max_age_seconds) = (args.class, args.replicas, max_age_seconds);
+        return group::create(context, &spec, args.if_exists).await;
+    }
+    let mut spec = MirrorSpec::default();
+    (spec.name, spec.source) = args.name.zip(args.source).unwrap_or_default();
+    let lookup = context.client.mirror(&spec.name).await;
     let previous_max_age = lookup.as_ref().ok().and_then(|one| one.max_age_seconds);
     let mut existing = args
         .if_exists
-        .check_lookup(&format!("mirror {}", args.name), lookup, |one| Some(&one.created))?;
-    let mut spec = MirrorSpec::default();
+        .check_lookup(&format!("mirror {}", spec.name), lookup, |one| Some(&one.created))?;
     spec.remote = select_remote(context, args.remote.as_deref()).await?;
-    spec.name = args.name;
-    spec.source = args.source;
     spec.tenant = args.tenant;
-    spec.class = args.class;
-    spec.replicas = args.replicas;
-    spec.max_age_seconds = args.max_age.map(|age| age.as_secs());
+    (spec.class, spec.replicas, spec.max_age_seconds) = (args.class, args.replicas, max_age_seconds);
     let mut mirror = context.send(calls::create_mirror(&spec)).await?;
     // A repeated command does change something if it has another limit, or finds the first copy unfinished.
     if existing

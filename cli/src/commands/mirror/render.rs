@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use stor_api::objects::{Mirror, MirrorState};
+use stor_api::objects::{Mirror, MirrorGroup, MirrorState};
 use stor_api::size;
 use stor_input::text::printable;
 
@@ -64,6 +64,32 @@ pub(super) fn table(mirrors: &[Mirror]) -> Table {
             mirror.tenant.clone().unwrap_or_default().into(),
             mirror.group.clone().unwrap_or_default().into(),
             reason.unwrap_or_default().into(),
+        ]);
+    }
+    table
+}
+
+pub(super) fn group_table(groups: &[MirrorGroup]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::left("REMOTE"),
+        Column::left("MEMBERS"),
+        Column::left("NEW MEMBERS"),
+        Column::optional("DIFFERENCES"),
+    ]);
+    for group in groups {
+        let members: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
+        table.row([
+            group.name.clone().into(),
+            group.remote.clone().into(),
+            members.join(", ").into(),
+            if group.creates_standbys {
+                "mirrored"
+            } else {
+                "reported"
+            }
+            .into(),
+            Cell::new(group.differences.join("; "), Tone::Warn),
         ]);
     }
     table
@@ -130,5 +156,11 @@ pub(super) fn warn(mirror: &Mirror) {
         .chain(&mirror.warnings)
     {
         note(&format!("warning: {}: {}", mirror.name, printable(warning)));
+    }
+}
+
+pub(super) fn warn_of(warnings: &[String]) {
+    for warning in warnings {
+        note(&format!("warning: {}", printable(warning)));
     }
 }

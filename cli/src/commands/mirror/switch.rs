@@ -25,7 +25,7 @@ pub(crate) struct Volumes {
     /// Select the volumes of this tenant
     #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: Option<String>,
-    /// Select the volumes that this schedule of the primary backs up
+    /// Select the members of this group, or else the volumes that this schedule of the primary backs up
     #[arg(long, value_name = "SCHEDULE", add = completion::schedules(), value_parser = parse::existing)]
     group: Option<String>,
     /// Select the volumes with this property; repeatable, and all must match
@@ -70,11 +70,16 @@ pub(super) async fn demote(
     volumes: Volumes,
     remote: Option<String>,
     successor: Option<String>,
+    force: bool,
 ) -> Result<(), Failure> {
     let mut request = volumes.request(remote)?;
     request.successor = successor;
-    let change = context.prepare(calls::demote_mirrors(&request)).await?;
-    send(context, change, &wait::DEMOTION).await
+    let call = if force {
+        calls::force_demote_mirrors
+    } else {
+        calls::demote_mirrors
+    };
+    send(context, context.prepare(call(&request)).await?, &wait::DEMOTION).await
 }
 
 pub(super) async fn promote(context: &Context, volumes: Volumes, force: bool) -> Result<(), Failure> {
@@ -108,7 +113,9 @@ async fn send(
     change: Change<'_, MirrorsSwitched>,
     transition: &Transition,
 ) -> Result<(), Failure> {
-    let mut items = change.send().await?.mirrors;
+    let switched = change.send_without_plan().await?;
+    render::warn_of(&switched.warnings);
+    let mut items = switched.mirrors;
     if items.is_empty() {
         return Err(Failure::new(Exit::NotFound, "no volume matches").help("see `storctl mirror list`"));
     }

@@ -7,15 +7,20 @@ use uuid::Uuid;
 
 use crate::context::{Apply, ApplyResult, unsupported_version};
 use crate::db::{Loading, query, statements, uuid};
-use crate::feature_version::{FAULT_RECOVERY, NEWEST, SCHEDULE_CONTROLS};
+use crate::feature_version::{FAULT_RECOVERY, NEWEST, SCHEDULE_CONTROLS, SITES};
 use crate::objects::node;
 use crate::outcome::{Kind, Object, Outcome};
+
+/// A remote cannot raise the sequence numbers beyond this, so they never overflow.
+const MAX_SEQUENCE: u64 = 1 << 62;
 
 statements! {
     CLUSTER = "SELECT id, created FROM cluster";
     INSERT_CLUSTER = "INSERT INTO cluster (one, id, created) VALUES (1, ?, ?)";
     FEATURE_VERSION = "SELECT level FROM cluster";
     SET_FEATURE_VERSION = "UPDATE cluster SET level = ?";
+    SEQUENCE = "SELECT sequence_offset + ? FROM cluster";
+    RAISE_SEQUENCE = "UPDATE cluster SET sequence_offset = MAX(sequence_offset, ? - ?)";
     REBALANCE = "SELECT rebalance_moves FROM cluster";
     SET_REBALANCE = "UPDATE cluster SET rebalance_moves = ?";
 }
@@ -53,6 +58,20 @@ impl Apply<'_> {
         let id = cluster_id(self.conn).await?;
         let id = id.map(|id| id.to_string()).unwrap_or_default();
         Ok(Object::new(Kind::Cluster, id))
+    }
+
+    /// The sequence number of this command. Those of later commands are higher, also after a catalogue restore.
+    pub(crate) async fn sequence(&mut self) -> ApplyResult<Option<u64>> {
+        if self.feature_version < SITES {
+            return Ok(None);
+        }
+        Ok(query(SEQUENCE, self.index).optional_value(self.conn).await?)
+    }
+
+    /// Makes later sequence numbers exceed `seen`, which another catalogue may have given to a snapshot of ours.
+    pub(crate) async fn raise_sequence(&mut self, seen: u64) -> ApplyResult<()> {
+        self.run(RAISE_SEQUENCE, (seen.min(MAX_SEQUENCE), self.index))
+            .await
     }
 
     pub(crate) async fn start_rebalance(&mut self, max_moves: u32) -> ApplyResult {

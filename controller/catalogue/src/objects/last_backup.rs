@@ -17,19 +17,21 @@ use crate::objects::backup::{Job, JobResult};
 const MAX_RECENT_BACKUPS: u32 = 4;
 
 statements! {
-    INSERT_RECENT_BACKUP = "INSERT OR REPLACE INTO recent_backups (volume, remote, snapshot, backup, created, taken) \
-        SELECT id, ?2, ?3, ?4, ?5, COALESCE(unixepoch(?5, 'subsec'), 0) FROM volumes WHERE id = ?1";
+    INSERT_RECENT_BACKUP = "INSERT OR REPLACE INTO recent_backups (volume, remote, snapshot, backup, created, taken, sequence) \
+        SELECT id, ?2, ?3, ?4, ?5, COALESCE(unixepoch(?5, 'subsec'), 0), ?6 FROM volumes WHERE id = ?1";
     TRIM_RECENT_BACKUPS = "DELETE FROM recent_backups WHERE volume = ?1 AND remote = ?2 AND snapshot NOT IN (\
-        SELECT snapshot FROM recent_backups WHERE volume = ?1 AND remote = ?2 ORDER BY taken DESC, snapshot DESC LIMIT ?3)";
+        SELECT snapshot FROM recent_backups WHERE volume = ?1 AND remote = ?2 \
+        ORDER BY sequence DESC, taken DESC, snapshot DESC LIMIT ?3)";
     FORGET_BACKUP = "DELETE FROM recent_backups WHERE remote = ?1 AND backup = ?2 AND (?3 IS NULL OR snapshot = ?3)";
     /// An earlier remote of the same name may have had another location.
     FINISHED_JOBS = "SELECT j.id, remote, task, volume_name, names, tenant, node, j.created, result FROM backup_jobs j \
         JOIN remotes r ON r.name = remote WHERE ended IS NOT NULL \
         AND unixepoch(j.created, 'subsec') >= unixepoch(r.created, 'subsec') ORDER BY ended, j.id";
-    /// SQLite takes the other columns from the row that has the maximum.
-    LAST_BACKUPS = "SELECT volume, remote, backup ->> 'name' AS name, created, MAX(taken) FROM recent_backups \
+    IS_BACKED_UP = "SELECT EXISTS (SELECT 1 FROM recent_backups WHERE volume = ? AND remote = ?)";
+    LAST_BACKUPS = "SELECT volume, remote, backup ->> 'name' AS name, created FROM (SELECT *, \
+        ROW_NUMBER() OVER (PARTITION BY volume ORDER BY sequence DESC, taken DESC) AS place FROM recent_backups \
         WHERE volume IN (SELECT value FROM json_each(?1) UNION ALL SELECT id FROM volumes WHERE ?1 IS NULL) \
-        AND snapshot || remote NOT IN (SELECT snapshot || remote FROM damaged_backups) GROUP BY volume";
+        AND snapshot || remote NOT IN (SELECT snapshot || remote FROM damaged_backups)) WHERE place = 1";
 }
 
 /// The last good backup of a volume.
@@ -57,13 +59,24 @@ pub fn of_volumes<'a>(
     })
 }
 
+/// Whether this cluster has made a backup of the volume that is still in the remote.
+pub fn is_backed_up<'a>(conn: &'a mut SqliteConnection, volume: VolumeId, remote: &str) -> Loading<'a, bool> {
+    query(IS_BACKED_UP, (volume, remote)).value(conn)
+}
+
 impl Apply<'_> {
     /// Records the backup that a job has made, or forgets those that it was to delete.
     pub(crate) async fn update_recent_backups(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         match &job.task {
             Task::Backup(new) if result.error.is_none() => {
                 let series = (new.volume_id, &job.remote);
-                let row = (series, new.snapshot_id, Json(&new.backup), &new.created);
+                let row = (
+                    series,
+                    new.snapshot_id,
+                    Json(&new.backup),
+                    &new.created,
+                    new.sequence,
+                );
                 self.run(INSERT_RECENT_BACKUP, row).await?;
                 self.run(TRIM_RECENT_BACKUPS, (series, MAX_RECENT_BACKUPS))
                     .await?;

@@ -10,7 +10,7 @@ use stor_backup::Settings;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
 use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS, when};
-use crate::objects::schedule;
+use crate::objects::{mirror, schedule};
 use crate::outcome::{Kind, Object, Outcome};
 
 /// Maximum number of remotes.
@@ -205,6 +205,13 @@ impl Apply<'_> {
         let mirrors = self.count_mirrors(Some(name)).await?;
         if mirrors > 0 {
             return Err(object.in_use(format!("it has {}", count(mirrors, "mirror"))));
+        }
+        if let Some(group) = mirror::groups(self.conn)
+            .await?
+            .iter()
+            .find(|one| one.remote == name)
+        {
+            return Err(object.in_use(format!("it has the {}", group.object())));
         }
         let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
         if jobs > 0 {

@@ -405,7 +405,7 @@ pub fn restore<'a>(
             let record = record.clone();
             Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
         };
-        match place_for(ctx, (address.remote, &record), spec, &action, options).await? {
+        match place_for(ctx, (address.remote, &record), (spec, None), &action, options).await? {
             Done::Planned(mut plan) => {
                 if !plan.steps.is_empty() {
                     plan.plan
@@ -441,11 +441,12 @@ pub(super) async fn find_volume_record(ctx: &Context, address: Address<'_>) -> R
     find_record(ctx, address).await
 }
 
-/// Places a new volume that can take a backup, and proposes the command that `action` builds for it.
+/// Places a new volume that can take a backup, and proposes the command that `action` builds for it. Without a
+/// setting, its class or the default decides on `checksums`.
 pub(super) async fn place_for(
     ctx: &Context,
     (remote, record): (&str, &Record),
-    spec: &RestoreSpec,
+    (spec, checksums): (&RestoreSpec, Option<bool>),
     action: &(dyn Fn(NewVolume) -> Action + Sync),
     options: Options,
 ) -> Result<Done> {
@@ -466,7 +467,7 @@ pub(super) async fn place_for(
         stored.replicas.get_or_insert(source.replicas);
     }
     let needs = Needs {
-        checksums: None,
+        checksums,
         near: &std::collections::BTreeMap::new(),
         nodes: std::collections::BTreeSet::new(),
         format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,

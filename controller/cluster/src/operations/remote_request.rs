@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
+use stor_backup::site::{Claim, Exchange, Sites};
 use stor_backup::{Listing, Query};
 use stor_catalogue::cluster;
 use stor_catalogue::command::By;
 use stor_catalogue::feature_version::BACKUP_CHECKS;
-use stor_catalogue::mirror::Mirror;
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::StoredRemoteSpec;
+use stor_proto::Features;
 use stor_proto::satellite::RemoteRequest;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -30,37 +31,75 @@ const MAX_ATTEMPTS: usize = 3;
 const MAX_TESTING_NODES: usize = 16;
 /// Maximum number of backups in a listing. Their records must fit in one message.
 pub(super) const MAX_PAGE: usize = 100;
+const REACH_REMEDY: &str = "check that the storage nodes can reach the remote, and retry";
 
 /// Lists backups.
 pub(super) async fn list(ctx: &Context, remote: &StoredRemoteSpec, query: Query) -> Result<Listing> {
     Ok(read(ctx, remote, Operation::List(query)).await?.listing)
 }
 
-/// Reads the newest backups of a mirror's volume, unless their fingerprint is `known`.
+/// Performs an operation that needs no principal, because nothing is proposed.
+fn detached(
+    cluster: &Arc<Cluster>,
+    remote: &StoredRemoteSpec,
+    operation: Operation,
+) -> BoxFuture<'static, Result<Reply>> {
+    let (ctx, remote) = (Context::new(Arc::clone(cluster), By::default()), remote.clone());
+    Box::pin(async move { read(&ctx, &remote, operation).await })
+}
+
+/// Reads the newest backups of the volume with this ID and name, unless their fingerprint is `known`.
 pub(crate) fn history(
     cluster: &Arc<Cluster>,
     remote: &StoredRemoteSpec,
-    mirror: &Mirror,
+    (volume_id, name): (Uuid, &str),
     known: &str,
 ) -> BoxFuture<'static, Result<History>> {
-    // Nothing is proposed, so no principal is recorded.
-    let (ctx, remote) = (Context::new(Arc::clone(cluster), By::default()), remote.clone());
     let query = HistoryQuery {
-        volume_id: mirror.volume,
-        volume: mirror.source.clone(),
+        volume_id,
+        volume: name.to_owned(),
         known: known.to_owned(),
     };
-    Box::pin(async move {
-        Ok(read(&ctx, &remote, Operation::History(query))
-            .await?
-            .history
-            .unwrap_or_default())
-    })
+    let reply = detached(cluster, remote, Operation::History(query));
+    Box::pin(async { Ok(reply.await?.history.unwrap_or_default()) })
 }
 
+/// Exchanges the site files. Returns `None` if the satellites are too old for that.
+pub(crate) fn exchange(
+    cluster: &Arc<Cluster>,
+    remote: &StoredRemoteSpec,
+    request: Exchange,
+) -> BoxFuture<'static, Result<Option<Sites>>> {
+    let reply = detached(cluster, remote, Operation::Exchange(request));
+    Box::pin(async { Ok(reply.await?.sites) })
+}
+
+/// Returns the cluster that may promote, or `None` if the satellites are too old to claim that.
+pub(crate) fn claim(
+    cluster: &Arc<Cluster>,
+    remote: &StoredRemoteSpec,
+    claim: Claim,
+) -> BoxFuture<'static, Result<Option<Uuid>>> {
+    let reply = detached(cluster, remote, Operation::Claim(claim));
+    Box::pin(async { Ok(reply.await?.claimant) })
+}
+
+/// The reply is empty if no satellite knows the operation.
 async fn read(ctx: &Context, remote: &StoredRemoteSpec, operation: Operation) -> Result<Reply> {
     let started = Instant::now();
-    let (first, others) = nodes(ctx, remote, started).await?;
+    let (first, mut others) = nodes(ctx, remote, started).await?;
+    others.push(first);
+    if matches!(operation, Operation::Exchange(_) | Operation::Claim(_)) {
+        let observed = ctx.cluster().observed.snapshot();
+        others.retain(|node| {
+            observed
+                .node(node)
+                .is_none_or(|one| one.features.contains(Features::SITES))
+        });
+    }
+    let Some(first) = others.pop() else {
+        return Ok(Reply::default());
+    };
     let mut result = ask(ctx, &first, remote, &operation, started).await;
     for node in others.iter().take(MAX_ATTEMPTS - 1) {
         if result.is_ok() || started.elapsed() > RETRY_PERIOD {
@@ -153,6 +192,19 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
     }
 }
 
+/// The error of a caller that has stopped waiting.
+pub(super) fn timed_out(remote: &StoredRemoteSpec, limit: Duration) -> OperationError {
+    OperationError::Remote(Explanation::boxed(
+        format!(
+            "cannot access remote {}: no response within {} s",
+            remote.name,
+            limit.as_secs()
+        ),
+        "",
+        REACH_REMEDY,
+    ))
+}
+
 async fn ask(
     ctx: &Context,
     node: &str,
@@ -177,7 +229,7 @@ async fn ask(
     let response = timeout_at(started + TIMEOUT, exchange).await;
     let response = response.unwrap_or_else(|_| Err(format!("no response within {} s", TIMEOUT.as_secs())));
     let response = response.unwrap_or_else(|message| {
-        let remedy = "check that the storage nodes can reach the remote, and retry".to_owned();
+        let remedy = REACH_REMEDY.to_owned();
         Err(Failure { message, remedy })
     });
     response.map_err(|Failure { message, remedy }| {

@@ -114,7 +114,7 @@ fn size_of(spec: &RestoreSpec, source: u64) -> Result<u64> {
 }
 
 /// Drafts the restore for the current state of the cluster. See [`placement::place_from_snapshot`].
-async fn draft(
+pub(super) async fn draft(
     view: &mut ReadView,
     row: &Snapshot,
     spec: &RestoreSpec,

@@ -153,10 +153,13 @@ async fn holder_of_name(view: &mut ReadView, volume: &Volume) -> Result<Option<(
         return Ok(Some(("The clients of LINSTOR's API know it by its name.", clone)));
     }
     let mirror = mirror::of(view.rows(), volume.row.volume).await?;
-    Ok(mirror.filter(|one| !one.is_deleted).map(|_| {
-        (
-            "It is mirrored, and the other cluster's commands use its name.",
-            format!("storctl mirror delete {name}"),
-        )
-    }))
+    // A standby has no users, and may have to follow a rename of its primary.
+    Ok(mirror
+        .filter(|one| !one.is_deleted && one.has_newest_data())
+        .map(|_| {
+            (
+                "It is mirrored, and the other cluster's commands use its name.",
+                format!("storctl mirror delete {name}"),
+            )
+        }))
 }

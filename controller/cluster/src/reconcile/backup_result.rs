@@ -43,6 +43,7 @@ pub(super) async fn finish(
     let discard = matches!(result, Err(Failure::Damage(..) | Failure::Final(_)));
     let found_damage = matches!(result, Err(Failure::Damage(..)));
     let found_rival = result.as_ref().is_ok_and(|summary| summary.rival.is_some());
+    let higher_sequence = result.as_ref().ok().and_then(|summary| summary.higher_sequence);
     let (damaged, cleared) = match &result {
         Ok(Summary { findings, .. }) | Err(Failure::Damage(_, findings)) => news(conn, job, findings).await?,
         Err(_) => Default::default(),
@@ -80,6 +81,7 @@ pub(super) async fn finish(
         record,
         damaged,
         cleared,
+        higher_sequence,
     })))
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn prune(
         return Ok(None);
     };
     let mut owned = summary.owned;
-    owned.sort_by_key(|backup| std::cmp::Reverse(backup.planned));
+    owned.sort_by_key(|backup| std::cmp::Reverse((backup.rank, backup.planned)));
     let damaged = backup::damaged(conn, Some(&job.remote)).await?;
     for backup in &mut owned {
         backup.is_damaged |= damaged.iter().any(|one| one.snapshot_id == backup.snapshot_id);
@@ -40,9 +40,15 @@ pub(super) async fn prune(
             Content::Good
         },
     };
-    let expired = expired(&owned.iter().map(member).collect::<Vec<_>>(), &schedule.spec);
-    owned
-        .retain(|backup| expired.contains(&SnapshotId(backup.snapshot_id)) && backup.name != new.backup.name);
+    // The marker of a switch expires like the backup of a run, but takes the place of none.
+    let [runs, all] = [false, true].map(|with_markers| {
+        let series = owned.iter().filter(|backup| with_markers || !backup.is_marker);
+        expired(&series.map(member).collect::<Vec<_>>(), &schedule.spec)
+    });
+    owned.retain(|backup| {
+        let expired = if backup.is_marker { &all } else { &runs };
+        expired.contains(&SnapshotId(backup.snapshot_id)) && backup.name != new.backup.name
+    });
     let named = |volume: Option<String>, name| BackupName {
         volume: volume.unwrap_or_else(|| new.backup.volume.clone()),
         name,

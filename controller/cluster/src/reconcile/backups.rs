@@ -324,6 +324,15 @@ impl Dispatcher {
                 },
             )));
         }
+        // An older satellite would write the record without its sequence number and its configuration.
+        let is_current = |node: &String| {
+            observed
+                .node(node)
+                .is_some_and(|one| one.features.contains(Features::SITES))
+        };
+        if matches!(job.task, JobTask::Backup(_)) && nodes.iter().any(is_current) {
+            nodes.retain(is_current);
+        }
         let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
         nodes.retain(|node| observed.can_access(node, &remote) && load(node) < MAX_JOBS_PER_NODE);
         Ok(Ok(nodes.into_iter().min_by_key(load)))

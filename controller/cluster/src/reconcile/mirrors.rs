@@ -1,19 +1,21 @@
 //! The leader's task for mirrors. It polls their remotes through the storage nodes, and proposes the steps that
-//! [`stor_decisions::mirror`] chooses. A pass never waits for a remote.
+//! [`stor_decisions::mirror`] chooses. It claims a planned promotion in the remote first. A pass never waits for a remote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
+use futures_util::FutureExt as _;
 use stor_backup::Record;
 use stor_backup::job::History;
+use stor_backup::site::Claim;
+use stor_catalogue::feature_version::SITES;
 use stor_catalogue::mirror::{self, AdvanceMirrors, Mirror, MirrorStep};
 use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::snapshot::{self, RollBack};
 use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_catalogue::{Action, cluster};
-use stor_decisions::mirror::{Facts, decide};
+use stor_decisions::mirror::{Facts, Setting, decide};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
@@ -23,12 +25,12 @@ use crate::operations::{self, remote_request, restore_in_place, rollback};
 
 /// Time between passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two polls for one mirror.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of polls in flight for one remote.
 const MAX_POLLS: usize = 8;
-/// Minimum time between the starts of two attempts if the first one has failed.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum time between the starts of two attempts if the first one has failed, in intervals between polls.
+const POLLS_PER_RETRY: u32 = 3;
+/// Maximum number of promotions that one request claims.
+const MAX_CLAIMS: usize = 16;
 
 /// The task, with what it has read about each mirror in its current role.
 #[derive(Debug, Default)]
@@ -38,24 +40,32 @@ pub(super) struct Mirrors(BTreeMap<Uuid, Watch>);
 struct Watch {
     /// [`Mirror::since`].
     since: u64,
-    poll: Option<AbortOnDropHandle<operations::Result<History>>>,
+    poll: Option<Request<History>>,
     polled: Option<Instant>,
     fingerprint: String,
     history: Option<Result<Vec<Record>, String>>,
     attempted: Option<Instant>,
+    /// The claim for the volumes of a promotion, of which this is the first.
+    claim: Option<(Claim, Request<Option<Uuid>>)>,
+}
+
+/// A request to a remote that runs beside the passes.
+pub(super) type Request<T> = AbortOnDropHandle<operations::Result<T>>;
+
+/// The result of a request, once. Its handle must be dropped afterwards.
+pub(super) fn result_of<T>(request: &mut Request<T>) -> Option<Result<T, String>> {
+    let joined = request.now_or_never()?.map_err(|error| error.to_string());
+    Some(joined.and_then(|result| result.map_err(|error| error.to_string())))
 }
 
 impl Watch {
     /// Takes the result of a finished poll.
     fn collect(&mut self) {
-        let Some(joined) = self.poll.as_mut().and_then(FutureExt::now_or_never) else {
+        let Some(result) = self.poll.as_mut().and_then(result_of) else {
             return;
         };
         (self.poll, self.polled) = (None, Some(Instant::now()));
-        match joined
-            .map_err(|error| error.to_string())
-            .and_then(|result| result.map_err(|error| error.to_string()))
-        {
+        match result {
             Ok(History {
                 fingerprint,
                 records: Some(records),
@@ -97,9 +107,11 @@ impl Mirrors {
             watch.collect();
             self.0.insert(mirror.volume, watch);
         }
-        for remote in remote::remotes(view.rows()).await? {
-            self.start_polls(cluster, &remote, &rows);
+        let remotes = remote::remotes(view.rows()).await?;
+        for remote in &remotes {
+            self.start_polls(cluster, remote, &rows);
         }
+        let retry_interval = cluster.policy.timeouts.mirror_poll * POLLS_PER_RETRY;
         let mut all = BTreeMap::new();
         for (mirror, volume) in &rows {
             let Some(watch) = self.0.get(&mirror.volume) else {
@@ -117,21 +129,35 @@ impl Mirrors {
                     .as_ref()
                     .map(|read| read.as_deref().map_err(String::as_str)),
                 may_retry: mirror.error.is_none()
-                    || watch.attempted.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL),
+                    || watch.attempted.is_none_or(|at| at.elapsed() >= retry_interval),
                 new_id: Uuid::now_v7(),
             };
             all.insert(mirror.volume, facts);
         }
-        let mut steps = decide(&all, cluster::cluster_id(view.rows()).await?.unwrap_or_default());
-        for advance in &mut steps {
-            if let (MirrorStep::Announce(_) | MirrorStep::Update(_), [(id, _)]) =
-                (&advance.step, &*advance.mirrors)
-            {
-                self.0.entry(id.0).or_default().attempted = Some(Instant::now());
-                if let Err(error) = prepare(&mut view, advance).await {
-                    advance.step = MirrorStep::Fail(error.to_string());
+        let setting = Setting {
+            cluster: cluster::cluster_id(view.rows()).await?.unwrap_or_default(),
+            has_sites: cluster::feature_version(view.rows()).await? >= SITES,
+            groups: &mirror::groups(view.rows()).await?,
+        };
+        let mut steps = Vec::new();
+        for mut advance in decide(&all, setting) {
+            if matches!(advance.step, MirrorStep::Promote) {
+                let Some(step) = self.claim(cluster, setting.cluster, &advance, (&rows, &remotes)) else {
+                    continue;
+                };
+                advance.step = step;
+            }
+            if !matches!(advance.step, MirrorStep::Observe(_) | MirrorStep::Commit) {
+                for (id, _) in &advance.mirrors {
+                    self.0.entry(id.0).or_default().attempted = Some(Instant::now());
                 }
             }
+            if matches!(advance.step, MirrorStep::Announce(_) | MirrorStep::Update(_))
+                && let Err(error) = prepare(&mut view, &mut advance).await
+            {
+                advance.step = MirrorStep::Fail(error.to_string());
+            }
+            steps.push(advance);
         }
         for (mirror, volume) in &rows {
             if let Some(again) = stuck_rollback(&mut view, mirror, volume).await? {
@@ -142,6 +168,47 @@ impl Mirrors {
             }
         }
         Ok(steps.into_iter().map(Action::AdvanceMirrors).collect())
+    }
+
+    /// Asks the remote for the right to promote. Returns the step that follows from its answer, once that is known.
+    fn claim(
+        &mut self,
+        cluster: &Arc<Cluster>,
+        own: Uuid,
+        promotion: &AdvanceMirrors,
+        (rows, remotes): (&[(Mirror, Volume)], &[Remote]),
+    ) -> Option<MirrorStep> {
+        let mut mirrors: Vec<_> = rows.iter().map(|(one, _)| one).collect();
+        mirrors.retain(|one| promotion.mirrors.iter().any(|(id, _)| id.0 == one.volume));
+        let branches = mirrors
+            .iter()
+            .map(|one| Some((one.volume, one.followed()?.branch())));
+        let claim = Claim {
+            cluster: own,
+            branches: branches.collect::<Option<_>>()?,
+        };
+        let first = mirrors.first()?;
+        let watch = self.0.entry(first.volume).or_default();
+        let Some((_, request)) = watch.claim.as_mut().filter(|(asked, _)| *asked == claim) else {
+            let is_due = watch
+                .attempted
+                .is_none_or(|at| at.elapsed() >= cluster.policy.timeouts.mirror_poll);
+            if first.error.is_none() || is_due {
+                let remote = remotes.iter().find(|one| one.spec.name == first.remote)?;
+                let request = tokio::spawn(claim_all(Arc::clone(cluster), remote.clone(), claim.clone()));
+                watch.claim = Some((claim, AbortOnDropHandle::new(request)));
+            }
+            return None;
+        };
+        let result = result_of(request)?;
+        watch.claim = None;
+        Some(match result {
+            Ok(Some(other)) if other != own => MirrorStep::Withdraw(format!(
+                "the promotion was given up: cluster {other} has claimed it first"
+            )),
+            Ok(_) => MirrorStep::Promote,
+            Err(reason) => MirrorStep::Fail(format!("the promotion cannot be claimed: {reason}")),
+        })
     }
 
     /// Polls for the mirrors of one remote that have waited longest.
@@ -158,12 +225,37 @@ impl Mirrors {
         });
         for mirror in due.into_iter().take(MAX_POLLS) {
             let watch = self.0.entry(mirror.volume).or_default();
-            if watch.poll.is_none() && watch.polled.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
-                let poll = remote_request::history(cluster, &remote.spec, mirror, &watch.fingerprint);
+            if watch.poll.is_none()
+                && watch
+                    .polled
+                    .is_none_or(|at| at.elapsed() >= cluster.policy.timeouts.mirror_poll)
+            {
+                let poll = remote_request::history(
+                    cluster,
+                    &remote.spec,
+                    (mirror.volume, &mirror.source),
+                    &watch.fingerprint,
+                );
                 watch.poll = Some(AbortOnDropHandle::new(tokio::spawn(poll)));
             }
         }
     }
+}
+
+/// Claims the promotions in parts, each of which fits into the time for a request.
+async fn claim_all(cluster: Arc<Cluster>, remote: Remote, all: Claim) -> operations::Result<Option<Uuid>> {
+    let branches = Vec::from_iter(all.branches);
+    for part in branches.chunks(MAX_CLAIMS) {
+        let claim = Claim {
+            cluster: all.cluster,
+            branches: part.iter().copied().collect(),
+        };
+        let claimant = remote_request::claim(&cluster, &remote.spec, claim).await?;
+        if claimant != Some(all.cluster) {
+            return Ok(claimant);
+        }
+    }
+    Ok(Some(all.cluster))
 }
 
 /// Completes the start of a job, and fails if the catalogue would reject it, so that the user learns why.

@@ -35,6 +35,7 @@ mod restores;
 mod scans;
 pub(crate) mod schedules;
 pub(crate) mod scrubs;
+mod sites;
 mod snapshots;
 pub mod status;
 mod targets;
@@ -92,7 +93,10 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         // A removal waits for disks, which may hang.
         vec![Box::new(removals::GuardedRemovals::default())],
         vec![Box::new(engine_rollout::EngineRollout::new())],
-        vec![Box::new(mirrors::Mirrors::default())],
+        vec![
+            Box::new(mirrors::Mirrors::default()),
+            Box::new(sites::Sites::default()),
+        ],
         // A receiver may hang.
         vec![Box::new(webhooks::Webhooks::new(
             cluster.policy.timeouts.webhook_delay,

@@ -38,6 +38,7 @@ pub fn summarize<'a>(
             snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
         let schedules = schedule::summaries(view).await?;
         let mirrors = mirror::summaries(view).await?;
+        let mirror_groups = mirror::group_summaries(view).await?;
         let targets = target::summaries(view).await?;
         let damaged_backups = backup::damaged(view.rows(), None).await?;
         let leaving = nodes.iter().filter_map(|node| {
@@ -75,6 +76,7 @@ pub fn summarize<'a>(
             schedules: &schedules,
             targets: &targets,
             mirrors: &mirrors,
+            mirror_groups: &mirror_groups,
             damaged_backups: &damaged_backups,
             observed,
             node_rows: &nodes,

@@ -395,6 +395,12 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
     let has_clients = TransportKind::from_name(&attachment.transport).is_none_or(TransportKind::has_clients);
     let format = Some(&volume.format).filter(|_| has_clients);
     let for_user = Some(volume).filter(|_| attachment.purpose == Purpose::User);
+    // The limits of a standby are meant for the workload after a promotion, and must not delay its updates.
+    let limits = if volume.standby {
+        volume.ceiling
+    } else {
+        volume.effective_limits()
+    };
     Some(proto::Engine {
         target: None,
         attachment: attachment.number,
@@ -436,8 +442,8 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
             .unwrap_or_default(),
         silence_timeout_ms: volume.timeouts.silence_ms,
         request_timeout_ms: volume.timeouts.request_ms,
-        max_iops: volume.effective_limits().requests.unwrap_or(0),
-        max_bytes_per_second: volume.effective_limits().bytes.unwrap_or(0),
+        max_iops: limits.requests.unwrap_or(0),
+        max_bytes_per_second: limits.bytes.unwrap_or(0),
         drbd_name: for_user
             .and_then(drbd_device::name)
             .unwrap_or_default()

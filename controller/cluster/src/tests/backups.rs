@@ -19,6 +19,7 @@ use crate::reconcile::backups::Dispatcher;
 use crate::samples::at;
 
 mod mirrors;
+mod promoted_schedules;
 mod scheduled;
 mod site;
 
@@ -366,6 +367,8 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
                 name: new.backup.name.clone(),
                 snapshot_id: new.id,
                 planned: new.task.run().unwrap().planned,
+                rank: None,
+                is_marker: false,
                 is_damaged: false,
                 volume: None,
             });
@@ -435,6 +438,8 @@ async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
         name: format!("b{day}"),
         snapshot_id: Uuid::from_u128(day.into()),
         planned: day.into(),
+        rank: None,
+        is_marker: false,
         is_damaged: day == 4,
         volume: None,
     });

@@ -144,6 +144,7 @@ fn status_of(
         schedules: &[],
         targets: &[],
         mirrors: &[],
+        mirror_groups: &[],
         damaged_backups: &[],
         observed: &observed,
         node_rows: &[],

@@ -25,6 +25,8 @@ pub(super) enum Then {
     ShowTargetSecrets,
     /// The manifests of the volume in the response, or else its page.
     ShowClaim,
+    /// The warnings and the manifests in the response, or else the action's page.
+    ShowWarnings,
     /// The signing secret of the new webhook, if the console has generated it.
     ShowWebhookSecret,
     /// The action's page, or why the test message was not delivered.

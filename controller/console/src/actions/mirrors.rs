@@ -8,14 +8,18 @@ const ON_MIRRORS: Action = Action {
     page: "/ui/mirrors",
     ..DEFAULTS
 };
+const SWITCH: Action = Action {
+    then: Then::ShowWarnings,
+    ..ON_MIRRORS
+};
 const PROMOTE: Action = Action {
     operation: "mirrors_promote",
     fields: &[NAMES, TENANT, GROUP, SELECTOR, ALL],
-    ..ON_MIRRORS
+    ..SWITCH
 };
 const NAMES: Field = optional("names", "Volumes", Names, "", "db1, db2; or select them below");
 const TENANT: Field = optional("tenant", "Tenant", NameFrom("/tenants"), "--tenant", "any");
-const GROUP: Field = optional("group", "Schedule of the primary", Text, "--group", "any");
+const GROUP: Field = optional("group", "Group or schedule", Text, "--group", "any");
 const SELECTOR: Field = optional("selector", "Properties", Properties, "--selector", "any");
 const ALL: Field = optional("all", "Select all", Switch, "--all", "");
 const REMOTE: Field = optional(
@@ -24,6 +28,34 @@ const REMOTE: Field = optional(
     NameFrom("/remotes"),
     "--remote",
     "that of the mirror or the schedule",
+);
+const SHARED_REMOTE: Field = required(
+    "remote",
+    "Remote",
+    NameFrom("/remotes"),
+    "--remote",
+    "choose a remote",
+);
+const CLASS: Field = optional(
+    "class",
+    "Class",
+    NameFrom("/classes"),
+    "--class",
+    "from the source",
+);
+const REPLICAS: Field = optional(
+    "replicas",
+    "Replicas",
+    Number,
+    "--replicas",
+    "from the class or the source",
+);
+const MAX_AGE: Field = optional(
+    "max_age_seconds",
+    "Warn if the data is older than",
+    Duration,
+    "--max-age",
+    "two runs of the source's schedule",
 );
 
 pub(super) const ACTIONS: &[Action] = &[
@@ -37,13 +69,7 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "mirror create {name}",
         fields: &[
             required("name", "Name", Text, "", "db1"),
-            required(
-                "remote",
-                "Remote",
-                NameFrom("/remotes"),
-                "--remote",
-                "choose a remote",
-            ),
+            SHARED_REMOTE,
             required(
                 "source",
                 "Source volume",
@@ -52,29 +78,53 @@ pub(super) const ACTIONS: &[Action] = &[
                 "its name in the backups",
             ),
             TENANT,
-            optional(
-                "class",
-                "Class",
-                NameFrom("/classes"),
-                "--class",
-                "from the source",
-            ),
-            optional(
-                "replicas",
-                "Replicas",
-                Number,
-                "--replicas",
-                "from the class or the source",
-            ),
-            optional(
-                "max_age_seconds",
-                "Warn if the data is older than",
-                Duration,
-                "--max-age",
-                "two runs of the source's schedule",
-            ),
+            CLASS,
+            REPLICAS,
+            MAX_AGE,
         ],
         then: Then::Open("/ui/mirrors/{name}"),
+        ..ON_MIRRORS
+    },
+    Action {
+        id: "mirror-group-create",
+        label: "Follow group",
+        title: "Follow a group",
+        description: "Creates standbys of all present and later volumes of a group schedule in another cluster.",
+        operation: "mirror_groups_create",
+        request: "POST /mirror-groups",
+        command: "mirror create",
+        fields: &[
+            required("name", "Group", Text, "--group", "the schedule's name"),
+            SHARED_REMOTE,
+            CLASS,
+            REPLICAS,
+            MAX_AGE,
+        ],
+        ..ON_MIRRORS
+    },
+    Action {
+        id: "mirror-drill",
+        label: "Drill",
+        title: "Clone a group for a drill",
+        description: "Clones all standbys of the group from one instant. The mirrors continue.",
+        operation: "mirrors_drill",
+        request: "POST /failover/drill",
+        command: "mirror drill",
+        fields: &[
+            required("group", "Group", Text, "--group", "shop"),
+            optional("suffix", "End of the new names", Text, "--suffix", "drill"),
+        ],
+        ..SWITCH
+    },
+    Action {
+        id: "mirror-group-delete",
+        label: "Delete",
+        title: "Delete the mirror group {group}",
+        description: "The mirrors of its members are deleted too. Their volumes, snapshots and backups are kept.",
+        operation: "mirror_groups_delete",
+        request: "DELETE /mirror-groups/{group}",
+        command: "mirror delete --group {group}",
+        confirm: Some("{group}"),
         ..ON_MIRRORS
     },
     Action {
@@ -101,7 +151,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 "any",
             ),
         ],
-        ..ON_MIRRORS
+        ..SWITCH
     },
     Action {
         id: "mirror-promote",
@@ -134,7 +184,7 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "mirror rejoin",
         fields: &[NAMES, TENANT, GROUP, SELECTOR, ALL, REMOTE],
         confirm: Some("rejoin"),
-        ..ON_MIRRORS
+        ..SWITCH
     },
     Action {
         id: "mirror-delete",

@@ -201,6 +201,26 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
             };
             (format!("Volume {} undeleted", volume.name), claim)
         }
+        Then::ShowWarnings => {
+            let response: serde_json::Value = session.api.send(call.returning()).await?;
+            let warnings = response
+                .get("warnings")
+                .and_then(|all| all.as_array())
+                .cloned()
+                .unwrap_or_default();
+            let manifests = response
+                .get("manifests")
+                .and_then(|text| text.as_str())
+                .unwrap_or_default();
+            if warnings.is_empty() && manifests.is_empty() {
+                return Ok(open(action.page));
+            }
+            let result = html! {
+                @for warning in warnings.iter().filter_map(|one| one.as_str()) { p.notice.warn { (widgets::text(warning)) } }
+                @if !manifests.is_empty() { p { "Create the namespaces, and apply this:" } (widgets::command(manifests)) }
+            };
+            (fill_text(action.title, params), result)
+        }
         Then::ShowNodeSetup => {
             let node: Node = session.api.send(call.returning()).await?;
             let commands = node_setup::commands(session, &node, params.get("address")).await?;

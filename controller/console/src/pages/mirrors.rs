@@ -4,7 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::kubernetes::CLAIM;
-use stor_api::objects::{BackupJob, Mirror, MirrorState};
+use stor_api::objects::{BackupJob, Mirror, MirrorGroup, MirrorState};
 
 use super::{backups, logs};
 use crate::actions::button;
@@ -44,7 +44,27 @@ fn manifests(mirrors: &[Mirror]) -> Markup {
     } }
 }
 
+fn groups_card(session: &Session, groups: &[MirrorGroup]) -> Markup {
+    let row = |group: &MirrorGroup| {
+        let names: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
+        let parameters = [("group", group.name.as_str())];
+        [
+            text(&group.name),
+            backups::remote_link(&group.remote),
+            text(names.join(", ")),
+            text(group.differences.join("; ")),
+            html! { @for id in ["mirror-drill", "mirror-group-delete"] { (button(session, id, &parameters)) } },
+        ]
+    };
+    let columns = ["Name", "Remote", "Members", "Differences", ""];
+    html! { @if !groups.is_empty() { (card("Groups", "", widgets::table(columns, groups.iter().map(row), ""))) } }
+}
+
 pub(crate) async fn list(session: Session) -> Response {
+    session.page("Mirrors", overview(&session).await)
+}
+
+async fn overview(session: &Session) -> api::Result<Markup> {
     let row = |mirror: &Mirror| {
         [
             link("mirror", &mirror.name),
@@ -70,19 +90,20 @@ pub(crate) async fn list(session: Session) -> Response {
     let empty = "No mirrors yet. A mirror keeps a standby copy of another cluster's volume.";
     let actions = [
         "mirror-create",
+        "mirror-group-create",
         "mirror-demote",
         "mirror-promote",
         "mirror-force",
         "mirror-rejoin",
     ];
-    let content = session.api.list("/mirrors").await.map(|mirrors: Vec<Mirror>| {
-        html! {
-            (widgets::heading("Mirrors", html! { @for id in actions { (button(&session, id, &[])) } }))
-            section.card { (widgets::table(columns, mirrors.iter().map(row), empty)) }
-            (manifests(&mirrors))
-        }
-    });
-    session.page("Mirrors", content)
+    let mirrors: Vec<Mirror> = session.api.list("/mirrors").await?;
+    let groups: Vec<MirrorGroup> = session.api.list("/mirror-groups").await?;
+    Ok(html! {
+        (widgets::heading("Mirrors", html! { @for id in actions { (button(session, id, &[])) } }))
+        section.card { (widgets::table(columns, mirrors.iter().map(row), empty)) }
+        (groups_card(session, &groups))
+        (manifests(&mirrors))
+    })
 }
 
 pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {

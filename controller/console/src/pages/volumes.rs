@@ -99,7 +99,9 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
 fn lacks_backup(volume: &Summary, since: i64) -> bool {
     !volume.is_standby
         && volume.state != VolumeState::Deleting
-        && volume.last_backup.is_none_or(|time| time.as_second() < since)
+        && volume.last_backup.is_none_or(|time| {
+            time.as_second() < since || stor_input::duration::age(time, jiff::Timestamp::now()).is_none()
+        })
 }
 
 fn last_backup(volume: &Summary) -> Markup {
@@ -242,7 +244,8 @@ mod tests {
             last_backup: match index {
                 0..10 => None,
                 10..20 => Some(jiff::Timestamp::UNIX_EPOCH),
-                _ => Some(jiff::Timestamp::MAX),
+                20 => Some(jiff::Timestamp::MAX),
+                _ => Some(jiff::Timestamp::now()),
             },
             schedules: Vec::new(),
             is_standby: index == 0,
@@ -258,7 +261,7 @@ mod tests {
             ("", 10_000, "v00000"),
             ("search=APP%3Da3+v001", 10, "v00103"),
             ("state=degraded&sort=-name", 10, "v09007"),
-            ("no_backup_within=24h&sort=-last+backup", 19, "v00019"),
+            ("no_backup_within=24h&sort=-last+backup", 20, "v00020"),
             ("sort=state", 10_000, "v00007"),
             ("node=s1&sort=-size&attached=no", 5000, "v09999"),
         ] {

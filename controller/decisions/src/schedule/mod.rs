@@ -6,31 +6,45 @@ mod retention;
 mod zone;
 
 use jiff::{SignedDuration, Timestamp};
-use stor_catalogue::schedule::{Schedule, ScheduleRun};
+pub use stor_catalogue::schedule::MAX_NAME;
+use stor_catalogue::schedule::{RewindSchedule, Schedule, ScheduleRun};
+use stor_input::duration::age;
 
 pub use cron::{Cron, InvalidCron};
 pub use retention::{expired, history};
 pub use zone::{UnknownTimeZone, time_zone};
 
-/// Maximum length of a schedule's name. The name of each of its snapshots adds `-YYYYMMDD-HHMM`.
-pub const MAX_NAME: usize = stor_api::name::MAX_NAME - "-YYYYMMDD-HHMM".len();
-
 /// How long a run that is due waits for a requested one. A longer delay would count as a missed run.
 const MAX_WAIT_FOR_REQUESTED_RUN: SignedDuration = SignedDuration::from_mins(4);
+
+/// The time after which the next run is planned.
+fn planned_since(schedule: &Schedule) -> Option<Timestamp> {
+    let replanned = schedule.replanned.as_ref().and_then(|time| time.parse().ok());
+    match &schedule.run {
+        Some(run) => Timestamp::from_second(run.planned).ok().max(replanned),
+        None => replanned.or_else(|| schedule.created.parse().ok()),
+    }
+}
 
 /// The planned time of the first run that has not started. It is in the past while that run is due.
 pub fn next_run(schedule: &Schedule) -> Option<Timestamp> {
     if schedule.spec.paused {
         return None;
     }
-    let since = match &schedule.run {
-        Some(run) => Timestamp::from_second(run.planned).ok()?,
-        None => schedule.created.parse().ok()?,
-    };
-    let replanned = schedule.replanned.as_ref().and_then(|time| time.parse().ok());
     Cron::of(&schedule.spec)
         .ok()?
-        .next_after(since.max(replanned.unwrap_or(since)))
+        .next_after(planned_since(schedule)?)
+}
+
+/// The command that plans a schedule from `now`, if a wrong clock has left it with a time in the future.
+pub fn rewind(schedule: &Schedule, now: Timestamp) -> Option<RewindSchedule> {
+    age(planned_since(schedule)?, now)
+        .is_none()
+        .then_some(RewindSchedule {
+            schedule: schedule.id,
+            expect: schedule.rewinds,
+            now: now.as_second(),
+        })
 }
 
 /// The run to start at `now`. If several are due, it is the latest. A run that has volumes left is finished
@@ -45,17 +59,18 @@ pub fn due_run(schedule: &Schedule, now: Timestamp) -> Option<ScheduleRun> {
     })
 }
 
-/// What precedes the time in a name. Two primaries of a volume must not give their backups the same names.
-fn prefix(schedule: &Schedule) -> String {
-    match &schedule.site {
-        Some(site) => format!("{:.1$}-{site}", schedule.name, MAX_NAME - site.len() - 1),
-        None => schedule.name.clone(),
-    }
+/// What precedes the time in a name. Neither two primaries of a volume nor two runs at a repeated time must give their
+/// backups the same names.
+fn prefix(schedule: &Schedule, time: Timestamp) -> String {
+    let site = schedule.site.as_ref().map(|site| format!("-{site}"));
+    let repetition = (time.as_second() <= schedule.rewound_from).then(|| format!("-r{}", schedule.rewinds));
+    let suffix: String = site.into_iter().chain(repetition).collect();
+    format!("{:.1$}{suffix}", schedule.name, MAX_NAME - suffix.len())
 }
 
 /// Names use UTC, because a local time can repeat.
 fn planned_name(schedule: &Schedule, time: Timestamp) -> String {
-    format!("{}-{}", prefix(schedule), time.strftime("%Y%m%d-%H%M"))
+    format!("{}-{}", prefix(schedule, time), time.strftime("%Y%m%d-%H%M"))
 }
 
 /// The run that a user requests at `now`. Its name has seconds, so it differs from that of every other run.
@@ -66,14 +81,14 @@ pub fn requested_run(schedule: &Schedule, now: Timestamp) -> ScheduleRun {
         .and_then(|run| Timestamp::from_second(run.planned + 1).ok());
     let time = now.max(earliest.unwrap_or(now));
     // The longest names leave no room for the century.
-    let format = if prefix(schedule).len() + 2 > MAX_NAME {
+    let format = if prefix(schedule, time).len() + 2 > MAX_NAME {
         "%y%m%d-%H%M%S"
     } else {
         "%Y%m%d-%H%M%S"
     };
     ScheduleRun {
         planned: time.as_second(),
-        snapshot_name: format!("{}-{}", prefix(schedule), time.strftime(format)),
+        snapshot_name: format!("{}-{}", prefix(schedule, time), time.strftime(format)),
         missed_since: None,
     }
 }
@@ -110,10 +125,7 @@ pub(crate) mod tests {
             },
             created: "2026-03-01T12:00:00.250Z".into(),
             revision: 1,
-            run: None,
-            cursor: None,
-            replanned: None,
-            site: None,
+            ..Schedule::default()
         }
     }
 
@@ -150,6 +162,21 @@ pub(crate) mod tests {
             requested_run(&schedule, now).snapshot_name.len(),
             stor_api::name::MAX_NAME
         );
+    }
+
+    #[test]
+    fn time_in_the_future_is_rewound_and_its_name_is_not_repeated() {
+        let (mut schedule, now) = (nightly(), at("2026-03-02T12:00"));
+        assert_eq!(rewind(&schedule, now), None);
+        assert!(rewind(&schedule, at("2026-02-01T00:00")).is_some());
+        let future = due_run(&schedule, at("2026-03-03T02:00")).unwrap();
+        schedule.run = Some(future.clone());
+        assert!(rewind(&schedule, now).is_some());
+        (schedule.run, schedule.replanned) = (None, Some(now.to_string()));
+        (schedule.rewinds, schedule.rewound_from) = (1, future.planned);
+        let name = |time| due_run(&schedule, at(time)).unwrap().snapshot_name;
+        assert_eq!(name("2026-03-03T02:00"), "nightly-r1-20260303-0200");
+        assert_eq!(name("2026-03-04T02:00"), "nightly-20260304-0200");
     }
 
     #[test]

@@ -43,6 +43,12 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::schedules::checks(inputs.schedules));
     checks.extend(inputs.targets.iter().filter_map(super::targets::health));
     checks.extend(inputs.mirrors.iter().filter_map(super::mirrors::health));
+    checks.extend(
+        inputs
+            .mirror_groups
+            .iter()
+            .filter_map(super::mirrors::group_health),
+    );
     checks.extend(inputs.rows.iter().filter_map(super::mirrors::incomplete_restore));
     checks.extend(super::backup::checks(inputs.damaged_backups));
     checks.extend(recovery::checks(&inputs));

@@ -38,6 +38,8 @@ pub struct StatusInputs<'a> {
     pub targets: &'a [stor_api::objects::Target],
     /// All mirrors, as API objects.
     pub mirrors: &'a [stor_api::objects::Mirror],
+    /// All mirror groups, as API objects.
+    pub mirror_groups: &'a [stor_api::objects::MirrorGroup],
     /// The damaged backups, ordered by remote.
     pub damaged_backups: &'a [stor_catalogue::backup::Damage],
     /// The latest satellite reports.

@@ -1,14 +1,16 @@
-//! The API object and the health checks of a mirror, and the check for an incomplete restore.
+//! The API objects and the health checks of mirrors and their groups, and the check for an incomplete restore.
 
 use jiff::{SignedDuration, Timestamp};
-use stor_api::objects::{Check, Mirror, MirrorState, Severity};
+use stor_api::objects::{Check, Mirror, MirrorGroup, MirrorGroupMember, MirrorState, Severity};
 use stor_backup::lineage::Marker;
 use stor_catalogue::mirror as row;
 use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::Schedule;
 use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_input::duration::age;
 
 use super::check::check;
+use crate::mirror::groups::{Difference, Member};
 use crate::observed::Observations;
 use crate::schedule::Cron;
 
@@ -52,7 +54,8 @@ pub fn mirror(
     }
     (mirror.diverged_snapshot, mirror.max_age_seconds) = (row.diverged.clone(), row.max_age);
     mirror.group = row.findings.schedule.as_ref().map(|(name, _)| name.clone());
-    mirror.behind = row.follows() && deadline(row).is_some_and(|deadline| deadline < now);
+    mirror.behind =
+        row.follows() && (is_in_future(&mirror, now) || deadline(row).is_some_and(|time| time < now));
     mirror.job = row.job.map(|id| id.to_string());
     let is_stopped = row.lineage.is_aside && row.lineage.marker.is_none();
     mirror.conflict = row.findings.conflict.clone().or(is_stopped.then(|| {
@@ -77,12 +80,41 @@ pub fn mirror(
             ));
         }
     }
+    mirror.warnings.extend(row.findings.promotion_risk.clone());
     if let Some(pool) = copying_pool(volume, observed).filter(|_| !row.is_primary) {
         mirror.warnings.push(format!(
             "{pool} cannot share blocks, so each update copies the whole volume; use XFS, btrfs or LVM thin"
         ));
     }
     mirror
+}
+
+/// Builds the API object of a group.
+pub fn mirror_group(
+    row: &row::MirrorGroup,
+    members: &[Member<'_>],
+    differences: &[Difference],
+) -> MirrorGroup {
+    let member = |one: &Member<'_>| {
+        let mut member = MirrorGroupMember::default();
+        (member.name, member.volume_id) = (one.name.to_owned(), one.id.to_string());
+        member.exists = one.volume.is_some();
+        member.reason = row.errors.get(&one.id).filter(|_| !member.exists).cloned();
+        member
+    };
+    let mut group = MirrorGroup::default();
+    (group.name, group.id) = (row.membership.name.clone(), row.membership.id.to_string());
+    (group.remote, group.primary_cluster) = (row.remote.clone(), row.primary.to_string());
+    (group.creates_standbys, group.created) = (row.template.is_some(), row.created.clone());
+    group.members = members.iter().map(member).collect();
+    group.differences = differences.iter().map(ToString::to_string).collect();
+    group
+}
+
+/// Whether the data is dated in the future, so that its age is unknown.
+fn is_in_future(mirror: &Mirror, now: Timestamp) -> bool {
+    let time = mirror.data_time.as_ref().and_then(|time| time.parse().ok());
+    time.is_some_and(|time| age(time, now).is_none())
 }
 
 /// The time from which a standby is behind.
@@ -135,8 +167,9 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
             .map_or("no complete data".to_owned(), |time| {
                 format!("the data of {time}")
             });
-        let remedy =
-            format!("check the primary's schedule and the remote; see storctl mirror describe {name}");
+        let remedy = format!(
+            "check the primary's schedule, its clocks and the remote; see storctl mirror describe {name}"
+        );
         (
             "MIRROR_BEHIND",
             Severity::Warning,
@@ -172,6 +205,31 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
         format!("volume/{name}"),
         &remedy,
     ))
+}
+
+pub(super) fn group_health(group: &MirrorGroup) -> Option<Check> {
+    let MirrorGroup {
+        name,
+        remote,
+        differences,
+        ..
+    } = group;
+    let remedy = format!(
+        "to get the missing standbys, run storctl mirror create --group {name} --remote {remote}; to get one instant, \
+         run the schedule in the primary's cluster; delete the mirrors of former members"
+    );
+    (!differences.is_empty()).then(|| {
+        check(
+            "MIRROR_GROUP_DIFFERS",
+            Severity::Warning,
+            format!(
+                "mirror group {name} differs from its primary's: {}",
+                differences.join("; ")
+            ),
+            format!("mirror-group/{name}"),
+            &remedy,
+        )
+    })
 }
 
 pub(super) fn incomplete_restore(volume: &Volume) -> Option<Check> {

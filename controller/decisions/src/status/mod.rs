@@ -34,7 +34,7 @@ mod waits;
 pub use fsck::{consistency_findings, sort_key};
 pub use health::status;
 pub use inputs::StatusInputs;
-pub use mirrors::mirror;
+pub use mirrors::{mirror, mirror_group};
 pub use node::{class, disk_version, disks, event, mounts, node, node_details, orphans, pool};
 pub use schedules::schedule;
 pub use snapshot::snapshot;

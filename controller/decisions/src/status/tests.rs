@@ -240,6 +240,7 @@ fn status(row: &Volume, observed: &Observations, controllers: Vec<Controller>) -
         schedules: &[],
         targets: &[],
         mirrors: &[],
+        mirror_groups: &[],
         damaged_backups: &[],
         observed,
         node_rows: &[],

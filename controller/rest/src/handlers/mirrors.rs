@@ -92,6 +92,8 @@ pub(super) async fn delete(
 }
 
 /// Make detached primaries standbys. They are `demoting` until their final backups are complete.
+///
+/// Without `force`, this is refused while the other clusters report that none of them is able to take over.
 #[utoipa::path(post, path = "/api/v1/failover/demote", operation_id = "mirrors_demote", tag = "mirrors",
     params(MutationOptions), request_body = MirrorSwitch,
     responses((status = 202, body = MirrorsSwitched), (status = "default", body = Problem)))]
@@ -141,11 +143,12 @@ async fn switch(
     kind: Switch,
     options: MutationOptions,
 ) -> HandlerResult {
-    let names = match mirror::switch(ctx, request, kind, options.into()).await? {
+    let (names, warnings) = match mirror::switch(ctx, request, kind, options.into()).await? {
         Switched::Planned(plan) => return Ok(Json(plan).into_response()),
-        Switched::Volumes(names) => names,
+        Switched::Volumes(names, warnings) => (names, warnings),
     };
     let mut body = MirrorsSwitched::default();
+    body.warnings = warnings;
     body.mirrors = summaries(ctx).await.map_err(Failure::after_change)?;
     body.mirrors.retain(|one| names.contains(&one.name));
     Ok((StatusCode::ACCEPTED, Json(body)).into_response())

@@ -15,6 +15,7 @@ mod join_tokens;
 mod log_filter;
 pub(crate) mod login;
 mod metrics;
+mod mirror_groups;
 mod mirrors;
 mod node_check;
 mod node_cordon;
@@ -180,6 +181,10 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(mirrors::demote), Operator, NoTenants)
         .route(endpoint!(mirrors::promote), Operator, NoTenants)
         .route(endpoint!(mirrors::rejoin), Operator, NoTenants)
+        .route(endpoint!(mirror_groups::list), Viewer, NoTenants)
+        .route(endpoint!(mirror_groups::create), Operator, NoTenants)
+        .route(endpoint!(mirror_groups::delete), Operator, NoTenants)
+        .route(endpoint!(mirror_groups::drill), Operator, NoTenants)
         .route(endpoint!(targets::list), Viewer, NoTenants)
         .route(endpoint!(targets::create), Admin, NoTenants)
         .route(endpoint!(targets::get), Viewer, NoTenants)

@@ -5,10 +5,10 @@ use crate::calls::{BackupRef, Method, segment};
 use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
-    Engine, EngineRollout, Event, IoReport, Mirror, Mount, Node, NodeDetails, Orphan, Page, Pool,
-    PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status, StopCheck,
-    Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume, VolumeDetails,
-    Webhook,
+    Engine, EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, NodeDetails, Orphan, Page,
+    Pool, PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status,
+    StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume,
+    VolumeDetails, Webhook,
 };
 
 impl Client {
@@ -364,6 +364,11 @@ impl Client {
     /// All mirrors.
     pub async fn mirrors(&self) -> Result<Vec<Mirror>, Error> {
         self.list("/api/v1/mirrors", &Filter::default()).await
+    }
+
+    /// All mirror groups.
+    pub async fn mirror_groups(&self) -> Result<Vec<MirrorGroup>, Error> {
+        self.list("/api/v1/mirror-groups", &Filter::default()).await
     }
 
     /// One mirror.

@@ -46,7 +46,8 @@ pub struct MirrorSwitch {
     /// Of those, select the volumes of this tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Of those, select the volumes that the schedule with this name backs up.
+    /// Select the members of the group with this name. If there is none, select the volumes that the schedule with this
+    /// name backs up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// Of those, select the volumes that have all of these properties.
@@ -66,6 +67,92 @@ pub struct MirrorSwitch {
 pub struct MirrorsSwitched {
     /// The mirrors after the request, by name.
     pub mirrors: Vec<Mirror>,
+    /// What the request has left out, what a promotion cannot apply, and what a forced one has found in the remote.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// Request to follow a group of another cluster: the volumes that one of its schedules backs up at one instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct MirrorGroupSpec {
+    /// The name of that schedule, or its ID if several clusters use the name.
+    pub name: String,
+    /// The remote to which the schedule backs up.
+    pub remote: String,
+    /// Class of new standbys. The default is that of each source, if this cluster has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Number of replicas of new standbys. The default is that of the class, or else that of each source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Warn if the data of a new standby is older. The default is to warn when it has missed two runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_seconds: Option<u64>,
+}
+
+/// The mirrors of the volumes that a schedule of their primary backs up at one instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MirrorGroup {
+    /// Group name, which is that of the schedule.
+    pub name: String,
+    /// ID of the schedule.
+    pub id: String,
+    /// Remote name.
+    pub remote: String,
+    /// ID of the cluster that is, or last was, the primary.
+    pub primary_cluster: String,
+    /// Whether later members get standbys automatically.
+    pub creates_standbys: bool,
+    /// The members, by name.
+    pub members: Vec<MirrorGroupMember>,
+    /// How this cluster's volumes differ from the members at one instant.
+    pub differences: Vec<String>,
+    /// Creation time.
+    pub created: String,
+}
+
+/// A member of a [`MirrorGroup`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MirrorGroupMember {
+    /// The volume's name in this cluster, or else in the primary's.
+    pub name: String,
+    /// ID of the volume.
+    pub volume_id: String,
+    /// Whether this cluster has the volume.
+    pub exists: bool,
+    /// Why its standby could not be created. The leader retries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Request to clone the standbys of a group from one instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DrillSpec {
+    /// Group name.
+    pub group: String,
+    /// Follows a hyphen in the names of the clones, their PersistentVolumes and their namespaces. The default is `drill`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suffix: Option<String>,
+}
+
+/// The clones of a drill. They are ordinary volumes, and may still be in the state `creating`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Drill {
+    /// The names of the clones.
+    pub volumes: Vec<String>,
+    /// When the primaries had their content.
+    pub data_time: String,
+    /// YAML of a PersistentVolume and a claim for each clone of a Kubernetes volume.
+    pub manifests: String,
+    /// What a promotion of the group would not apply.
+    pub warnings: Vec<String>,
 }
 
 /// A mirror.
@@ -111,7 +198,7 @@ pub struct Mirror {
     /// The requested limit for the age of the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_seconds: Option<u64>,
-    /// The standby's data is too old.
+    /// The standby's data is too old, or is dated in the future.
     pub behind: bool,
     /// ID of the backup job that updates the standby, or that announces a change of role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,7 +209,7 @@ pub struct Mirror {
     /// Why the last step has failed. The leader retries it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What makes the mirror slow, or leaves it without protection.
+    /// What makes the mirror slow or leaves it without protection, and what a promotion would not apply.
     pub warnings: Vec<String>,
     /// Creation time.
     pub created: String,

@@ -12,10 +12,10 @@ pub(crate) const DIRECTORY: &str = "backups";
 /// The volume name of catalogue backups.
 pub(crate) const CATALOGUE: &str = "_catalogue";
 pub(crate) const MAX_BYTES: u64 = 64 << 10;
-/// Leaves room for the other fields of a record.
-const MAX_DESCRIPTION_BYTES: usize = 60 << 10;
+/// Maximum length of a [`Description`] as JSON. It leaves room for the other fields of a record.
+pub const MAX_DESCRIPTION_BYTES: usize = 60 << 10;
 
-fn check(kind: Kind, name: &str) -> Result<()> {
+pub(crate) fn check(kind: Kind, name: &str) -> Result<()> {
     stor_name::check(kind, name).map_err(|error| Error::invalid(error).with_remedy("use a valid name"))
 }
 

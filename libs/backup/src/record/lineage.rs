@@ -45,6 +45,9 @@ pub struct Promotion {
     pub parent: Branch,
     /// The snapshot ID of that backup.
     pub parent_snapshot: Uuid,
+    /// The sequence number of that backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent_sequence: Option<u64>,
     /// Time of the promotion, in RFC 3339.
     pub at: String,
 }
@@ -111,9 +114,14 @@ impl Description {
         Branch { generation, cluster }
     }
 
+    /// Orders the snapshots of one cluster. Those without a sequence number are older than all that have one.
+    pub fn order(&self) -> (Option<u64>, Uuid) {
+        (self.sequence, self.snapshot_id)
+    }
+
     /// Orders the backups of one branch.
-    pub fn position(&self) -> (bool, Uuid) {
-        (self.lineage.is_final(), self.snapshot_id)
+    pub fn position(&self) -> (bool, (Option<u64>, Uuid)) {
+        (self.lineage.is_final(), self.order())
     }
 
     /// Whether the volume had the content of `other` at or before this backup.
@@ -121,8 +129,14 @@ impl Description {
         if self.branch() == other.branch() {
             return other.position() <= self.position();
         }
-        let mut promotions = self.lineage.promotions.iter();
-        promotions.any(|one| one.parent == other.branch() && other.snapshot_id <= one.parent_snapshot)
+        self.lineage.promotions.iter().any(|one| {
+            // Release 0.3.0 drops the sequence numbers of the records that it reads.
+            let is_earlier = match one.parent_sequence.and(other.sequence) {
+                Some(_) => other.order() <= (one.parent_sequence, one.parent_snapshot),
+                None => other.snapshot_id <= one.parent_snapshot,
+            };
+            one.parent == other.branch() && is_earlier
+        })
     }
 }
 
@@ -172,32 +186,31 @@ pub fn rival(own: &Description, records: &[Record]) -> Option<String> {
 }
 
 /// The time, in Unix seconds, with which `other` takes part in the retention after the scheduled backup `new`.
-/// Returns `None` if that schedule does not own it. A schedule inherits the backups of its namesakes in earlier
-/// branches and the markers between them, but nothing that has diverged.
+/// Returns `None` if that schedule does not own it. A schedule owns the earlier backups that have its ID, also in earlier
+/// branches, and the markers between them, but nothing that has diverged.
 pub fn retention_time(new: &Description, other: &Description) -> Option<i64> {
     let run = new.run.as_ref()?;
     let is_same_branch = new.branch() == other.branch();
-    let is_related = if is_same_branch {
-        // The volume may have been renamed since an earlier run.
-        let is_own = other
-            .run
-            .as_ref()
-            .is_some_and(|own| own.schedule_id == run.schedule_id);
-        new.lineage.is_aside == other.lineage.is_aside && (is_own || new.backup.volume == other.backup.volume)
-    } else {
-        !new.lineage.is_aside && !other.lineage.is_aside && new.descends_from(other)
-    };
-    if !is_related || new.backup.tenant != other.backup.tenant {
-        return None;
-    }
-    let inherited = match (&other.run, other.lineage.marker) {
-        (Some(own), _) if own.schedule_id == run.schedule_id => return Some(own.planned),
-        (Some(own), _) if !is_same_branch && own.schedule == run.schedule => own.planned,
+    let (time, is_own) = match (&other.run, other.lineage.marker) {
+        (Some(own), _) if own.schedule_id == run.schedule_id => (own.planned, true),
         (None, Some(Marker::Promoted | Marker::Demoted { .. })) => {
-            other.created.parse::<Timestamp>().ok()?.as_second()
+            (other.created.parse::<Timestamp>().ok()?.as_second(), false)
         }
         _ => return None,
     };
-    // It never displaces the new backup, whatever the other cluster's clock says.
-    Some(inherited.min(run.planned - 1))
+    let is_related = if is_same_branch {
+        // The volume may have been renamed since an earlier run.
+        new.lineage.is_aside == other.lineage.is_aside
+            && (is_own || new.backup.volume == other.backup.volume)
+            && (new.sequence.is_none() || other.order() <= new.order())
+    } else {
+        !new.lineage.is_aside && !other.lineage.is_aside && new.descends_from(other)
+    };
+    // Without a sequence number the time is the order, and another cluster's clock must not displace the new backup.
+    let is_ordered = new.sequence.is_some() || is_own && is_same_branch;
+    (is_related && new.backup.tenant == other.backup.tenant).then_some(if is_ordered {
+        time
+    } else {
+        time.min(run.planned - 1)
+    })
 }

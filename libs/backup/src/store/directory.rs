@@ -148,8 +148,7 @@ impl Directory {
             .try_for_each(create_directory)?;
         if mode == Mode::Create {
             match fs::hard_link(temporary, path) {
-                // The file system has no hard links.
-                Err(error) if matches!(error.kind(), Io::Unsupported | Io::PermissionDenied) => {}
+                Err(error) if lacks_hard_links(&error) => {}
                 other => return other,
             }
             if path.try_exists()? {
@@ -257,6 +256,10 @@ fn walk(
     Ok(())
 }
 
+fn lacks_hard_links(error: &io::Error) -> bool {
+    matches!(error.kind(), Io::Unsupported | Io::PermissionDenied)
+}
+
 impl Backend for Directory {
     fn put<'a>(&'a self, key: &'a str, data: Vec<Bytes>, mode: Mode) -> BoxFuture<'a, Result<()>> {
         self.run("write", key, move |this, path| this.write(path, &data, mode))
@@ -310,6 +313,17 @@ impl Backend for Directory {
                 }
             }
             Ok(names)
+        })
+    }
+
+    fn creates_exclusively<'a>(&'a self, key: &'a str, _: Bytes) -> BoxFuture<'a, Result<bool>> {
+        self.run("write", key, |this, path| {
+            create_directory(&this.root.join(TEMPORARY))?;
+            let link = this.root.join(TEMPORARY).join(Uuid::new_v4().to_string());
+            match fs::hard_link(path, &link) {
+                Err(error) if lacks_hard_links(&error) => Ok(false),
+                linked => linked.and_then(|()| fs::remove_file(link)).map(|()| true),
+            }
         })
     }
 

@@ -106,6 +106,8 @@ pub(crate) trait Backend: Debug + Send + Sync {
     fn directories<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
     /// The number of objects that one listing request should ask for.
     fn page_size(&self) -> usize;
+    /// Whether only one of several simultaneous writers can create an object. `key` must exist and hold `data`.
+    fn creates_exclusively<'a>(&'a self, key: &'a str, data: Bytes) -> BoxFuture<'a, Result<bool>>;
 }
 
 fn too_large(key: &str, limit: u64) -> Error {
@@ -151,6 +153,10 @@ impl Store {
             .downloaded
             .fetch_add(data.as_ref().map_or(0, Bytes::len) as u64, Relaxed);
         Ok(data)
+    }
+
+    pub(crate) async fn creates_exclusively(&self, key: &str, data: Bytes) -> Result<bool> {
+        self.request(self.backend.creates_exclusively(key, data)).await
     }
 
     pub(crate) async fn exists(&self, key: &str) -> Result<bool> {

@@ -305,6 +305,14 @@ impl S3 {
     }
 }
 
+fn is_unsupported(error: &object_store::Error) -> bool {
+    status(error) == Some(501) || has_code(error, "NotImplemented")
+}
+
+fn is_unmet_condition(error: &object_store::Error) -> bool {
+    matches!(status(error), Some(304 | 412))
+}
+
 impl Backend for S3 {
     fn put<'a>(&'a self, key: &'a str, data: Vec<Bytes>, mode: Mode) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -318,14 +326,24 @@ impl Backend for S3 {
                 }
                 match self.upload(&path, &payload, PutMode::Create).await {
                     Ok(()) => return Ok(()),
-                    Err(error) if status(&error) == Some(501) || has_code(&error, "NotImplemented") => {}
-                    Err(error) if matches!(status(&error), Some(304 | 412)) => return Err(exists()),
+                    Err(error) if is_unsupported(&error) => {}
+                    Err(error) if is_unmet_condition(&error) => return Err(exists()),
                     Err(error) => return Err(failed(error)),
                 }
             }
             self.upload(&path, &payload, PutMode::Overwrite)
                 .await
                 .map_err(failed)
+        })
+    }
+
+    fn creates_exclusively<'a>(&'a self, key: &'a str, data: Bytes) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match self.upload(&self.path(key)?, &data.into(), PutMode::Create).await {
+                Err(error) if is_unmet_condition(&error) => Ok(true),
+                Err(error) if !is_unsupported(&error) => Err(self.classify("write", key, &error)),
+                Ok(()) | Err(_) => Ok(false),
+            }
         })
     }
 

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::concurrency::{at_every_request, interleave};
 use super::harness::{Image, MIB, Snapshot, Target, VOLUME, files, flip_byte, make_old};
 use crate::job::{Deletion, HistoryQuery, Summary};
-use crate::lineage::{Alias, Promotion};
+use crate::lineage::{Alias, Group, Promotion, retention_time};
 use crate::{CHUNK_SIZE, Description, Record, Repository, Run};
 
 /// The first snapshot of the first cluster. Lower numbers are from the second, whose snapshot 1 equals it.
@@ -33,6 +33,7 @@ fn describe(snapshot: &Snapshot) -> Description {
             generation: 1,
             parent: description.branch(),
             parent_snapshot: Uuid::from_u128(ORIGIN),
+            parent_sequence: None,
             at: "2030-01-01T00:00:00Z".to_owned(),
         });
         description.cluster_id = Uuid::max();
@@ -43,7 +44,7 @@ fn describe(snapshot: &Snapshot) -> Description {
         });
     }
     description.run = Some(Run {
-        schedule_id: description.cluster_id,
+        schedule_id: Uuid::nil(),
         schedule: "hourly".to_owned(),
         planned: snapshot.number.try_into().unwrap(),
     });
@@ -182,6 +183,40 @@ async fn retention_covers_ancestors_and_stops_at_a_rival() {
         );
     }
     assert_restores(&promoted(), &new, repository).await;
+}
+
+#[test]
+fn schedule_owns_backups_by_its_id_and_orders_them_by_sequence() {
+    let (mut new, mut old) = (describe(&promoted()), describe(&origin()));
+    assert!(retention_time(&new, &old).is_some());
+    old.run.as_mut().unwrap().schedule_id = Uuid::max();
+    assert_eq!(retention_time(&new, &old), None, "a namesake");
+
+    // The clock was ahead for the older backup.
+    (new, old) = (describe(&origin()), describe(&origin().next(|image| image)));
+    (old.sequence, new.sequence) = (Some(7), Some(8));
+    assert!(new.descends_from(&old) && !old.descends_from(&new));
+    assert_eq!(
+        (retention_time(&new, &old), retention_time(&old, &new)),
+        (Some(101), None)
+    );
+}
+
+#[tokio::test]
+async fn frequent_schedule_hides_neither_a_group_nor_another_schedule() {
+    let (target, mut snapshot) = (Target::new(None).await, origin());
+    for number in 0..13 {
+        let mut description = describe(&snapshot);
+        description.run.as_mut().unwrap().schedule_id = Uuid::from_u128(number.min(4) / 2);
+        description.group = (number < 2).then(|| Group {
+            id: description.snapshot_id,
+            volumes: vec![VOLUME, Uuid::max()],
+        });
+        store(&snapshot, &description, &target.repository).await;
+        snapshot = snapshot.next(|image| image);
+    }
+    let names = poll(&target.repository, &mut String::new()).await.unwrap();
+    assert!(names.ends_with("s105 s103 s101 s100"), "{names}");
 }
 
 #[tokio::test]

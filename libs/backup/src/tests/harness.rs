@@ -385,6 +385,10 @@ impl Backend for Hooked {
         })
     }
 
+    fn creates_exclusively<'a>(&'a self, key: &'a str, data: Bytes) -> BoxFuture<'a, Result<bool>> {
+        self.inner.creates_exclusively(key, data)
+    }
+
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.before("delete", key).await?;

@@ -11,3 +11,4 @@ pub(crate) mod overwrite;
 mod parsers;
 mod repository;
 mod s3;
+mod sites;

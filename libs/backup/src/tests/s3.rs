@@ -63,6 +63,7 @@ async fn minio_stores_lists_repairs_and_rejects() {
     assert_eq!(files(&minio.data_dir().join(minio.bucket())).len(), 1);
     assert!(repository.probe().await.unwrap().is_none());
     check_listing(&repository).await;
+    super::sites::check_claims(&repository).await;
 
     for (url, id, secret, kind, message) in [
         (
@@ -163,6 +164,24 @@ async fn service_without_conditional_writes_is_supported() {
         (200, String::new()),
     ]);
     create_with(responses, Patience::Background).await.unwrap();
+}
+
+#[tokio::test]
+async fn service_that_ignores_or_rejects_a_condition_is_not_exclusive() {
+    for (responses, expected) in [
+        (vec![failure(412, "PreconditionFailed")], true),
+        (vec![(200, String::new())], false),
+        // A server error is repeated.
+        (vec![failure(501, "NotImplemented"); 20], false),
+    ] {
+        let backend = connect(&serve(responses).await.0, Patience::Interactive)
+            .await
+            .unwrap();
+        assert_eq!(
+            backend.creates_exclusively("key", "data".into()).await.unwrap(),
+            expected
+        );
+    }
 }
 
 #[tokio::test]

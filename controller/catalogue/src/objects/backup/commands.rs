@@ -91,6 +91,9 @@ pub struct JobEnd {
     /// Backups of that volume that were recorded as damaged, and are repaired or gone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cleared: Vec<BackupName>,
+    /// The sequence number of another backup of that volume, which exceeds that of the new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub higher_sequence: Option<u64>,
 }
 
 /// The arguments of [`crate::Action::AssignBackupJob`].

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{Job, JobEnd, JobResult, subjects};
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS, VERDICTS};
+use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS, SITES, VERDICTS};
 use crate::objects::schedule::{self, Content};
 use crate::objects::volume::{self, Volume};
 use crate::objects::{backup, recovery};
@@ -95,6 +95,12 @@ impl Apply<'_> {
             && let Some(volume) = volume::volume(self.conn, VolumeId(subjects(&job.task).0)).await?
         {
             self.record_rival(&volume, &job.remote).await?;
+        }
+        if let Some(seen) = end
+            .higher_sequence
+            .filter(|_| self.feature_version >= SITES && !self.dry_run)
+        {
+            self.raise_sequence(seen).await?;
         }
         if end.discard {
             self.discard_upload(&job).await?;

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{BackupRestore, NewBackup, NewJob};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, MIRRORS};
+use crate::feature_version::{BACKUP_CHECKS, MIRRORS, SITES};
 use crate::objects::snapshot::{self, Snapshot};
 use crate::objects::volume::{self, VolumePhase};
 use crate::objects::{backup, cluster};
@@ -29,6 +29,7 @@ statements! {
     /// An unfinished backup of volume `?1` that reads snapshot `?2` or belongs to schedule `?3`.
     UNFINISHED_BACKUP = "SELECT id FROM backup_jobs WHERE ended IS NULL AND volume = ?1 AND kind = 'backup' \
         AND (snapshots = ?2 OR schedule = ?3) ORDER BY id LIMIT 1";
+    SNAPSHOT_SEQUENCE = "SELECT sequence FROM snapshots WHERE id = ?";
     INSERT_BACKUP_JOB = "INSERT INTO backup_jobs (id, remote, task, kind, volume, volume_name, names, snapshots, \
         target, schedule, tenant, created) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
 }
@@ -133,6 +134,7 @@ impl Apply<'_> {
             },
             volume_id: snapshot.volume.0,
             snapshot_id: snapshot.id.0,
+            sequence: query(SNAPSHOT_SEQUENCE, snapshot.id).value(self.conn).await?,
             cluster_id: cluster::cluster_id(self.conn).await?.unwrap_or_default(),
             size_bytes: snapshot.size,
             created: snapshot.created.clone(),
@@ -140,15 +142,18 @@ impl Apply<'_> {
             full,
             ..Description::default()
         };
-        if let Some(volume) = volume::volume(self.conn, snapshot.volume).await? {
-            description.replicas = u8::try_from(volume.lasting_replicas()).unwrap_or(u8::MAX);
-            description.class = volume.spec.class;
-            description.properties = volume.properties;
-            description.sector_size = volume.format.sector_size;
-            description.wrapped_key = volume.format.wrapped_key;
-        }
         if self.feature_version >= MIRRORS {
             self.add_lineage(&snapshot, &mut description).await?;
+        }
+        if let Some(volume) = volume::volume(self.conn, snapshot.volume).await? {
+            description.replicas = u8::try_from(volume.lasting_replicas()).unwrap_or(u8::MAX);
+            description.class.clone_from(&volume.spec.class);
+            description.properties.clone_from(&volume.properties);
+            description.sector_size = volume.format.sector_size;
+            description.wrapped_key.clone_from(&volume.format.wrapped_key);
+            if self.feature_version >= SITES {
+                self.add_configuration(&volume, job.1, &mut description).await?;
+            }
         }
         self.insert_backup_job(job, &Task::Backup(description)).await
     }
@@ -170,6 +175,7 @@ impl Apply<'_> {
                 tenant: None,
             },
             volume_id: cluster_id,
+            sequence: self.sequence().await?,
             cluster_id,
             run: Some(run),
             ..Description::default()

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
+use super::Configuration;
+use crate::feature_version::{MIRRORS, SITES};
 use crate::objects::backup::InPlace;
 use crate::objects::schedule::StoredScheduleSpec;
 use crate::objects::snapshot::RollBack;
@@ -48,6 +50,11 @@ pub enum Switch {
 }
 
 impl Switch {
+    /// Whether it makes a standby the primary.
+    pub fn is_promotion(self) -> bool {
+        matches!(self, Self::Promote | Self::Force)
+    }
+
     /// The command that requests the change.
     pub fn word(self) -> &'static str {
         match self {
@@ -68,12 +75,16 @@ pub struct SwitchedVolume {
     pub remote: String,
     /// For a forced promotion: the way back to the applied snapshot, in case an update has begun.
     pub rollback: Option<RollBack>,
+    /// For a rejoin: the request has found a conflict that no poll has recorded yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_conflict: bool,
 }
 
 /// The arguments of [`crate::Action::AdvanceMirrors`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AdvanceMirrors {
-    /// The volumes, each with the revision of its mirror. Only a commit has several.
+    /// The volumes, each with the revision of its mirror. Only a commit, a promotion and its withdrawal have
+    /// several.
     pub mirrors: Vec<(VolumeId, u64)>,
     /// What to do.
     pub step: MirrorStep,
@@ -99,6 +110,18 @@ pub enum MirrorStep {
     Withdraw(String),
     /// Records why an update cannot start or complete.
     Fail(String),
+    /// Forgets an error, because the standby has nothing left to do.
+    Recover,
+}
+
+impl MirrorStep {
+    pub(crate) fn required_version(&self) -> u32 {
+        match self {
+            Self::Observe(found) if found.configuration.is_some() || found.promotion_risk.is_some() => SITES,
+            Self::Recover => SITES,
+            _ => MIRRORS,
+        }
+    }
 }
 
 /// What a remote says about a mirror.
@@ -107,7 +130,7 @@ pub enum MirrorStep {
 pub struct RemoteFindings {
     /// The highest generation that was ever seen.
     pub generation: u32,
-    /// The name and the settings of the primary's schedule.
+    /// The name and the settings of the primary's schedule that the standby follows.
     pub schedule: Option<(String, StoredScheduleSpec)>,
     /// A promotion without force is possible.
     pub has_final: bool,
@@ -115,4 +138,10 @@ pub struct RemoteFindings {
     pub conflict: Option<String>,
     /// Why the remote cannot be read.
     pub outage: Option<String>,
+    /// The newest configuration of the primary, without the schedules that this cluster could not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub configuration: Option<Box<Configuration>>,
+    /// Why the remote cannot decide which cluster is promoted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promotion_risk: Option<String>,
 }

@@ -101,17 +101,22 @@ impl Apply<'_> {
         Err(Object::new(Kind::Mirror, name).wrong_state(state))
     }
 
-    pub(crate) async fn delete_mirror(&mut self, name: &str) -> ApplyResult {
+    pub(super) async fn deletable_mirror(&mut self, name: &str) -> ApplyResult<Mirror> {
         let missing = || Object::new(Kind::Mirror, name).not_found();
         let volume = self.volume_named(name).await?.ok_or_else(missing)?;
         let found = mirror::of(self.conn, volume.row.volume).await?;
-        let mut mirror = found.filter(|one| !one.is_deleted).ok_or_else(missing)?;
+        let mirror = found.filter(|one| !one.is_deleted).ok_or_else(missing)?;
         // The final backup promises that the volume is not written again.
         if mirror.is_demoting() || mirror.handover().is_some() {
             return Err(volume.object().wrong_state(format!(
                 "was demoted, and has no primary; run `storctl mirror promote {name}` in one cluster first"
             )));
         }
+        Ok(mirror)
+    }
+
+    pub(crate) async fn delete_mirror(&mut self, name: &str) -> ApplyResult {
+        let mut mirror = self.deletable_mirror(name).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }

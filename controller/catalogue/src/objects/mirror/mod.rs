@@ -1,7 +1,11 @@
 //! Stored mirrors and their queries. `docs/dev/mirrors.md` describes the life cycle.
 
 mod commands;
+mod configuration;
+mod drill;
+mod group;
 mod life_cycle;
+mod schedules;
 mod step;
 mod switch;
 
@@ -16,6 +20,10 @@ use uuid::Uuid;
 use crate::db::{Loading, Result, json, query, statements};
 use crate::objects::volume::{self, Volume};
 pub use commands::*;
+pub use configuration::{Configuration, PublishedSchedule, VolumeSettings};
+pub use drill::CloneStandbys;
+pub use group::{DeleteMirrorGroup, MirrorGroup, StandbyTemplate, groups};
+pub use schedules::Planner;
 
 /// Maximum number of mirrors, and of volumes in one switch. The leader examines all mirrors every second.
 pub const MAX_MIRRORS: usize = 1000;
@@ -103,6 +111,11 @@ impl Mirror {
             && self.applied.as_ref()?.record.manifest.is_empty();
         self.followed()
             .filter(|own| is_own && self.findings.generation <= own.lineage.generation())
+    }
+
+    /// Whether this cluster has the volume's newest data: it is the primary, or has just been.
+    pub fn has_newest_data(&self) -> bool {
+        !self.is_standby() || !self.follows() || self.handover().is_some()
     }
 
     /// Describes the next backup of this cluster, as far as the rules of lineage depend on it.

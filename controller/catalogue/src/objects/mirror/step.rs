@@ -1,6 +1,6 @@
 //! The leader's steps for a mirror, and the ends of the jobs that they start.
 
-use stor_api::objects::{SCHEDULE_PROPERTY, Severity};
+use stor_api::objects::Severity;
 use stor_backup::job::Task;
 use stor_backup::lineage::Marker;
 use stor_backup::{Description, Record};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{AdvanceMirrors, Mirror, MirrorStep, Point};
 use crate::context::{Apply, ApplyResult, expect_revision};
-use crate::feature_version::VERDICTS;
+use crate::feature_version::{SITES, VERDICTS};
 use crate::objects::backup::{Job, JobResult};
 use crate::objects::mirror;
 use crate::objects::snapshot::{self, SnapshotPhase};
@@ -57,7 +57,10 @@ impl Apply<'_> {
                 volume.restore.is_some() && volume.row.view.epoch == again.expect
             }
             (MirrorStep::Promote, staged) => volume.restore.is_none() && staged.is_none(),
-            (MirrorStep::Observe(_) | MirrorStep::Withdraw(_) | MirrorStep::Fail(_), _) => true,
+            (
+                MirrorStep::Observe(_) | MirrorStep::Withdraw(_) | MirrorStep::Fail(_) | MirrorStep::Recover,
+                _,
+            ) => true,
         };
         if is_current {
             Ok(())
@@ -97,7 +100,10 @@ impl Apply<'_> {
             MirrorStep::Commit => {
                 let staged = mirror.staged.take();
                 if let Some(point) = &staged {
-                    self.adopt_settings(volume, mirror.followed(), &point.record.description)
+                    // A rejoin also gives up the changes that the volume has had as a primary.
+                    let diverged = mirror.applied.as_ref().filter(|_| self.feature_version >= SITES);
+                    let old = mirror.followed().or(diverged.map(|own| &own.record.description));
+                    self.adopt_settings(volume, old, &point.record.description)
                         .await?;
                     mirror.source.clone_from(&point.record.description.backup.volume);
                 }
@@ -113,39 +119,9 @@ impl Apply<'_> {
                 (mirror.wants_promotion, mirror.error) = (false, Some(reason.clone()));
             }
             MirrorStep::Fail(reason) => mirror.error = Some(reason.clone()),
+            MirrorStep::Recover => mirror.error = None,
         }
         self.store_mirror(mirror).await
-    }
-
-    /// Repeats on the standby the changes of the source's key and properties. Local changes remain.
-    async fn adopt_settings(
-        &mut self,
-        volume: &Volume,
-        old: Option<&Description>,
-        new: &Description,
-    ) -> ApplyResult<()> {
-        if let (Some(own), Some(key)) = (&volume.format.wrapped_key, &new.wrapped_key)
-            && old.is_none_or(|old| old.wrapped_key != new.wrapped_key)
-        {
-            self.rekey_volume(&volume.name, own, key).await?;
-        }
-        let before = old.map(|old| old.properties.clone()).unwrap_or_default();
-        let mut properties = volume.properties.clone();
-        for key in before
-            .keys()
-            .chain(new.properties.keys())
-            .filter(|key| *key != SCHEDULE_PROPERTY)
-        {
-            match new.properties.get(key) {
-                value if value == before.get(key) => None,
-                Some(value) => properties.insert(key.clone(), value.clone()),
-                None => properties.remove(key),
-            };
-        }
-        if properties != volume.properties {
-            self.store_properties(volume.row.volume, &properties).await?;
-        }
-        Ok(())
     }
 
     /// Queues the backup that carries the marker. A retry uses the same snapshot, because its record may exist. It

@@ -1,12 +1,12 @@
 //! Changes of a mirror's role: demotion, promotion and rejoin. One command changes all its volumes or none.
 
-use stor_api::objects::{SCHEDULE_PROPERTY, Severity};
+use stor_api::objects::Severity;
 use stor_backup::lineage::{Group, MAX_PROMOTIONS, Marker, Promotion};
 use uuid::Uuid;
 
 use super::{Mirror, Switch, SwitchMirrors, SwitchedVolume};
-use crate::context::{Apply, ApplyError, ApplyResult, stale_placement};
-use crate::objects::schedule::{self, StoredScheduleSpec, Target};
+use crate::context::{Apply, ApplyResult, stale_placement};
+use crate::feature_version::SITES;
 use crate::objects::snapshot::MAX_GROUP_SIZE;
 use crate::objects::volume::{Intent, RestoreState, Volume};
 use crate::objects::{cluster, mirror};
@@ -21,16 +21,14 @@ impl Apply<'_> {
             self.require_remote(&entry.remote).await?;
             let existing = mirror::of(self.conn, id).await?;
             if existing.as_ref().is_none_or(|one| one.is_deleted) {
-                if matches!(request.switch, Switch::Promote | Switch::Force)
-                    && existing.as_ref().is_none_or(|one| one.is_primary)
-                {
+                if request.switch.is_promotion() && existing.as_ref().is_none_or(|one| one.is_primary) {
                     return Err(Object::new(Kind::Mirror, &entry.name).not_found());
                 }
                 added += 1;
                 self.require_mirror_slots(&entry.name, added).await?;
             }
             let mirror = existing.unwrap_or_else(|| self.new_mirror(id, &entry.remote, &entry.name));
-            if is_due(request.switch, &mirror, &volume)? {
+            if is_due(request.switch, &mirror, &volume, entry.has_conflict)? {
                 if request.switch == Switch::Force {
                     let dry_run = std::mem::replace(&mut self.dry_run, true);
                     let checked = self.undo_update(&mirror, &volume, entry).await;
@@ -149,14 +147,18 @@ impl Apply<'_> {
         volume: &Volume,
         own: Option<Uuid>,
     ) -> ApplyResult<()> {
-        let mut parent = mirror.own_tip(cluster::cluster_id(self.conn).await?.unwrap_or_default());
+        let cluster = cluster::cluster_id(self.conn).await?.unwrap_or_default();
+        let mut parent = mirror.own_tip(cluster);
+        let was_aside = mirror.lineage.is_aside;
         let mut origin = "its present content".to_owned();
         if let (None, Some(point)) = (own, &mirror.applied) {
             parent.clone_from(&point.record.description);
             origin = format!("backup {} of {}", parent.backup, parent.created);
         } else {
             // No backup is known to be an ancestor of content that is aside.
-            parent.snapshot_id = own.filter(|_| !mirror.lineage.is_aside).unwrap_or_default();
+            if let Some(id) = own.filter(|_| !mirror.lineage.is_aside) {
+                (parent.snapshot_id, parent.sequence) = (id, self.sequence().await?);
+            }
             mirror.set_applied(None);
         }
         let generation = mirror
@@ -168,6 +170,7 @@ impl Apply<'_> {
             generation,
             parent: parent.branch(),
             parent_snapshot: parent.snapshot_id,
+            parent_sequence: parent.sequence.filter(|_| self.feature_version >= SITES),
             at: self.at.to_owned(),
         };
         mirror.lineage = parent.lineage;
@@ -180,43 +183,24 @@ impl Apply<'_> {
         let message = format!("is the primary of generation {generation}, and continues from {origin}");
         self.mirror_event(Severity::Warning, "mirror-promoted", &volume.name, &message)
             .await?;
-        self.resume_backups(mirror, volume).await
-    }
-
-    /// Adds a volume that no schedule backs up to its source's schedule, which is created if necessary.
-    async fn resume_backups(&mut self, mirror: &Mirror, volume: &Volume) -> ApplyResult<()> {
-        let mut schedules = schedule::schedules(self.conn).await?;
-        schedules.retain(|one| one.spec.remote.as_ref() == Some(&mirror.remote));
-        let is_covered = schedules.iter().any(|one| one.covers_volume(volume));
-        let Some((name, spec)) = mirror.findings.schedule.as_ref().filter(|_| !is_covered) else {
-            return Ok(());
-        };
-        let membership = (SCHEDULE_PROPERTY.to_owned(), name.clone());
-        if !schedules.iter().any(|one| one.name == *name) {
-            let spec = StoredScheduleSpec {
-                target: Target::Selector([membership.clone()].into()),
-                remote: Some(mirror.remote.clone()),
-                paused: false,
-                ..spec.clone()
-            };
-            let id = Uuid::from_u128(volume.row.lineage.0.as_u128() ^ u128::from(self.index));
-            match self.create_schedule(id, name, &spec).await {
-                // That must not stop a promotion. The mirror's health reports the missing schedule.
-                Err(ApplyError::Rejected(_)) => return Ok(()),
-                other => other?,
-            };
+        self.take_over_groups(mirror, cluster).await?;
+        match &mirror.findings.configuration {
+            // The configuration of this cluster is the newest already.
+            Some(_) if parent.cluster_id == cluster && !was_aside => Ok(()),
+            Some(published) => Box::pin(self.continue_schedules(published, (&mirror.remote, volume))).await,
+            None => self.resume_backups(mirror, volume).await,
         }
-        let mut properties = volume.properties.clone();
-        properties.extend([membership]);
-        self.store_properties(volume.row.volume, &properties).await
     }
 }
 
 /// Returns whether the switch changes the mirror, or rejects it.
-fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume) -> ApplyResult<bool> {
+fn is_due(switch: Switch, mirror: &Mirror, volume: &Volume, has_new_conflict: bool) -> ApplyResult<bool> {
     let refuse = |state: &str| Err(volume.object().wrong_state(state));
     let allow = |intent| volume.ensure_may(intent).map(|()| true);
-    let (has_conflict, is_aside) = (mirror.findings.conflict.is_some(), mirror.lineage.is_aside);
+    let (has_conflict, is_aside) = (
+        has_new_conflict || mirror.findings.conflict.is_some(),
+        mirror.lineage.is_aside,
+    );
     match switch {
         Switch::Rejoin if mirror.lineage.marker == Some(Marker::Abandoned) => Ok(false),
         Switch::Rejoin if mirror.follows() => Ok(has_conflict && mirror.followed().is_some()),

@@ -155,6 +155,17 @@ pub struct StartScheduleRun {
     pub run: ScheduleRun,
 }
 
+/// The arguments of [`crate::Action::RewindSchedule`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RewindSchedule {
+    /// Schedule ID.
+    pub schedule: Uuid,
+    /// The number of earlier rewinds, so that a repeated command is rejected.
+    pub expect: u32,
+    /// The present time in Unix seconds.
+    pub now: i64,
+}
+
 /// The arguments of [`crate::Action::PruneSnapshots`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PruneSnapshots {

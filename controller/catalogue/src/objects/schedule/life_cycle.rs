@@ -14,6 +14,7 @@ use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
+        rewinds, rewound_from, \
         (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE id = ?";
     INSERT_SCHEDULE = "INSERT INTO schedules (id, name, spec, created, revision) VALUES (?, ?, ?, ?, ?)";
@@ -96,11 +97,20 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Created);
         }
+        self.insert_schedule(id, name, spec).await?;
+        Ok(Outcome::Created)
+    }
+
+    pub(crate) async fn insert_schedule(
+        &mut self,
+        id: Uuid,
+        name: &str,
+        spec: &StoredScheduleSpec,
+    ) -> ApplyResult<()> {
         self.run(INSERT_SCHEDULE, (id, name, Json(spec), self.at, self.index))
             .await?;
         let message = format!("Schedule {name} was created and {}.", describe_times(spec));
-        self.info("schedule-created", &object, &message).await?;
-        Ok(Outcome::Created)
+        self.info("schedule-created", &object(name), &message).await
     }
 
     pub(crate) async fn change_schedule(&mut self, change: &ChangeSchedule) -> ApplyResult {

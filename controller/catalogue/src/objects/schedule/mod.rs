@@ -28,10 +28,13 @@ use life_cycle::{group_too_large, object, wrong_state};
 
 /// Maximum number of schedules. The leader examines all of them every second.
 pub const MAX_SCHEDULES: usize = 256;
+/// Maximum length of a schedule's name. The name of each of its snapshots adds `-YYYYMMDD-HHMM`.
+pub const MAX_NAME: usize = stor_api::name::MAX_NAME - "-YYYYMMDD-HHMM".len();
 
 statements! {
     /// `?1` is a name, or NULL for all schedules.
     SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
+        rewinds, rewound_from, \
         (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
     /// The parameters are the cursor, a class, a JSON object of required properties, the limit, a volume name, and
@@ -51,7 +54,7 @@ statements! {
         WHERE c.snapshot = s.id AND c.phase <> 'deleting') AS has_replicas, s.lost <> '[]' \
         OR EXISTS (SELECT 1 FROM snapshot_checks k WHERE k.snapshot = s.id AND k.damaged > 0) AS has_damage \
         FROM snapshots t JOIN snapshots s ON s.schedule = t.schedule AND s.volume = t.volume \
-        WHERE t.id = ? AND s.phase <> 'deleting' ORDER BY s.planned DESC";
+        WHERE t.id = ? AND s.phase <> 'deleting' ORDER BY s.queued DESC";
     SCHEDULE_FAILURES = "SELECT volume_name, planned, reason, \
         (SELECT COUNT(*) FROM schedule_failures WHERE schedule = ?1) AS total \
         FROM schedule_failures WHERE schedule = ?1 ORDER BY volume_name LIMIT ?2";
@@ -61,7 +64,7 @@ statements! {
 }
 
 /// A schedule with the progress of its latest run.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Schedule {
     /// Schedule ID. A recreated schedule has another one.
     pub id: Uuid,
@@ -79,6 +82,10 @@ pub struct Schedule {
     pub cursor: Option<String>,
     /// When the schedule was last resumed or given other times. No run is planned before it.
     pub replanned: Option<String>,
+    /// How often the schedule was taken back from a time in the future.
+    pub rewinds: u32,
+    /// The latest planned time from which it was taken back. Runs up to that time may repeat an earlier one.
+    pub rewound_from: i64,
     /// The end of the cluster's ID, if another cluster may back up the same volume to the schedule's remote.
     pub site: Option<String>,
 }
@@ -124,6 +131,8 @@ impl FromRow<'_, SqliteRow> for Schedule {
             run: json(row, "run")?,
             cursor: row.try_get("cursor")?,
             replanned: row.try_get("replanned")?,
+            rewinds: row.try_get("rewinds")?,
+            rewound_from: row.try_get("rewound_from")?,
             site: row.try_get("site")?,
         })
     }
@@ -149,15 +158,16 @@ from_columns! { VolumeFailure: volume_name, planned, reason, total }
 pub struct OwnedSnapshot {
     /// Snapshot ID.
     pub id: SnapshotId,
-    /// The planned time of its run, in Unix seconds.
+    /// The planned time of its run, in Unix seconds. It gives the calendar period, but not the order.
     pub planned: i64,
     /// What the snapshot holds.
     pub content: Content,
 }
 
 impl OwnedSnapshot {
-    /// The newest snapshot among `all` that makes it safe to delete `self`. Data is given up only for newer data that has
-    /// every good sector of it, so neither the newest good snapshot nor the last copy of a sector has a successor.
+    /// The first snapshot among `all`, which are ordered newest first, that makes it safe to delete `self`. Data is given
+    /// up only for newer data that has every good sector of it, so neither the newest good snapshot nor the last copy of
+    /// a sector has a successor.
     pub fn successor<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         let replaces = |newer: &&Self| match (&self.content, &newer.content) {
             (Content::Pending, _) => false,
@@ -165,8 +175,7 @@ impl OwnedSnapshot {
             (Content::Damaged(own), Content::Damaged(other)) => other.is_within(own),
             (Content::Good | Content::Uncertain | Content::Damaged(_), _) => false,
         };
-        let newer = all.iter().filter(|other| other.planned > self.planned);
-        newer.filter(replaces).max_by_key(|other| other.planned)
+        all.iter().take_while(|other| other.id != self.id).find(replaces)
     }
 }
 

@@ -2,13 +2,14 @@
 //!
 //! A run starts only if its planned time is later than that of the previous run. Each batch names the cursor that
 //! it continues from, and moves it in the transaction that requests its snapshots. A command from a deposed leader
-//! therefore cannot repeat a run or a part of one.
+//! therefore cannot repeat a run or a part of one. A rewind forgets a previous run that is dated in the future.
 
 use stor_backup::Run;
 use uuid::Uuid;
 
 use super::{
-    RunBatch, Schedule, ScheduleRun, StartScheduleRun, Target, group_too_large, object, wrong_state,
+    RewindSchedule, RunBatch, Schedule, ScheduleRun, StartScheduleRun, Target, group_too_large, object,
+    wrong_state,
 };
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Json, query, statements};
@@ -22,6 +23,9 @@ const SECONDS_PER_DAY: i64 = 86_400;
 
 statements! {
     START_SCHEDULE_RUN = "UPDATE schedules SET run = ?, cursor = '' WHERE id = ?";
+    REWIND_SCHEDULE = "UPDATE schedules SET run = NULL, replanned = ?, rewinds = rewinds + 1, \
+        rewound_from = MAX(rewound_from, COALESCE(run ->> 'planned', 0)) WHERE id = ?";
+    REWIND_FAILURES = "UPDATE schedule_failures SET planned = MIN(planned, ? - 1) WHERE schedule = ?";
     SET_SCHEDULE_CURSOR = "UPDATE schedules SET cursor = ? WHERE id = ?";
     /// Whether volume `?1` has a snapshot named `?2`, and whether it has an unfinished one of schedule `?3`.
     SCHEDULED_SNAPSHOT_CONFLICTS = "SELECT \
@@ -85,6 +89,23 @@ impl Apply<'_> {
             run.snapshot_name
         );
         self.info("schedule-started", &object, &message).await?;
+        Ok(Outcome::Changed)
+    }
+
+    pub(crate) async fn rewind_schedule(&mut self, args: &RewindSchedule) -> ApplyResult {
+        let schedule = self.runnable_schedule(args.schedule).await?;
+        let name = &schedule.name;
+        if schedule.rewinds != args.expect || schedule::is_running(self.conn, &schedule).await? {
+            return Err(wrong_state(name, "is at another point of its runs"));
+        }
+        if !self.dry_run {
+            self.run(REWIND_SCHEDULE, (self.at, schedule.id)).await?;
+            self.run(REWIND_FAILURES, (args.now, schedule.id)).await?;
+            let message = format!(
+                "Schedule {name} had a time in the future, and is planned from now; check the clocks."
+            );
+            self.warn("schedule-rewound", &object(name), &message).await?;
+        }
         Ok(Outcome::Changed)
     }
 

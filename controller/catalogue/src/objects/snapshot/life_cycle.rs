@@ -24,7 +24,7 @@ pub(super) const MAX_SNAPSHOTS_PER_VOLUME: usize = 1024;
 
 statements! {
     INSERT_SNAPSHOT = "INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, \
-        created, revision, tenant) VALUES (?, ?, ?, ?, ?, 'creating', '', ?, 0, ?, ?, ?, ?)";
+        created, revision, tenant, sequence) VALUES (?, ?, ?, ?, ?, 'creating', '', ?, 0, ?, ?, ?, ?, ?)";
     UPDATE_SNAPSHOT = "UPDATE snapshots SET phase = ?, reason = ?, revision = ? WHERE id = ?";
     /// Preserves the replicas of unfinished snapshots after a restore. They may have been completed since the
     /// backup, so they must not be created again.
@@ -122,6 +122,7 @@ impl Apply<'_> {
             self.at,
             self.index,
             &volume.spec.tenant,
+            self.sequence().await?,
         );
         self.run(INSERT_SNAPSHOT, values).await?;
         for (replica, location) in &volume.locations {

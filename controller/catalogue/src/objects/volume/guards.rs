@@ -106,7 +106,7 @@ impl Intent {
             Self::DeleteAbsent       => [0,    0,     0,     0,     1,    2,     3,      4,      0,     0],
             Self::ForceDelete        => [5,    0,     0,     0,     1,    2,     3,      4,      0,     0],
             Self::Undelete           => [0,    0,     1,     0,     0,    0,     0,      0,      0,     0],
-            Self::Rename             => [1,    2,     2,     3,     0,    4,     5,      6,      0,     7],
+            Self::Rename             => [1,    2,     2,     3,     0,    4,     0,      5,      0,     6],
         }
     }
 }

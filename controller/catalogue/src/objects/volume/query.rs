@@ -18,6 +18,8 @@ use crate::outcome::{Kind, Object};
 
 statements! {
     VOLUME_ID = "SELECT id FROM volumes WHERE name = ?";
+    /// `?` is a JSON list of names.
+    VOLUME_IDS_NAMED = "SELECT id FROM volumes WHERE name IN (SELECT value FROM json_each(?)) ORDER BY name";
     VOLUME_IDS = "SELECT id FROM volumes ORDER BY name";
     VOLUME_IDS_PAGE = "SELECT id FROM volumes WHERE name > ? ORDER BY name LIMIT ?";
     VOLUME_IDS_OF = "SELECT id FROM volumes WHERE tenant = ? ORDER BY name";
@@ -336,6 +338,14 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
             }
         }
         Ok(volumes)
+    })
+}
+
+/// Loads the volumes that have these names.
+pub fn volumes_named<'a>(conn: &'a mut SqliteConnection, names: &'a [String]) -> Loading<'a, Vec<Volume>> {
+    Box::pin(async move {
+        let ids: Vec<String> = query(VOLUME_IDS_NAMED, Json(names)).values(conn).await?;
+        volumes(conn, &ids).await
     })
 }
 

@@ -75,7 +75,7 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn require_free_name(&mut self, name: &str) -> ApplyResult<()> {
+    pub(crate) async fn require_free_name(&mut self, name: &str) -> ApplyResult<()> {
         match volume::volume_named(self.conn, name).await? {
             Some(other) => Err(other.object().exists("the name is already in use")),
             None => Ok(()),

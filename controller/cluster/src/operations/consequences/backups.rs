@@ -181,7 +181,7 @@ async fn changes_schedule(
         && after < before / 2
     {
         // Before its first run, a schedule has nothing to lose.
-        let kind = if old.run.is_some() {
+        let kind = if old.run.is_some() || old.rewinds > 0 {
             DeletesData
         } else {
             ReducesBackups

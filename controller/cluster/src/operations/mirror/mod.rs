@@ -1,6 +1,9 @@
 //! Requests for mirrors: their creation and status here, and the changes of their roles in `switch`.
 
+mod drill;
+mod group;
 mod select;
+pub(crate) mod survey;
 mod switch;
 
 use std::collections::BTreeMap;
@@ -9,17 +12,20 @@ use futures_util::future::BoxFuture;
 use stor_api::name;
 use stor_api::objects::{Mirror, MirrorSpec, RestoreSpec};
 use stor_backup::{Query, Record};
-use stor_catalogue::mirror::{self, CreateMirror};
+use stor_catalogue::mirror::{self, Configuration, CreateMirror, Planner};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::NewVolume;
-use stor_catalogue::{Action, cluster, schedule, tenant};
+use stor_catalogue::{Action, cluster, tenant};
 use stor_decisions::status;
 use stor_replication::ids::VolumeId;
 
+pub use drill::{Drilled, drill};
+pub(crate) use group::create_member;
+pub use group::{create_group, delete_group, group_summaries};
 pub use switch::{Switched, switch};
 
 use super::remote_request::MAX_PAGE;
-use super::{Explanation, OperationError, Options, Result, Running, backup};
+use super::{Done, Explanation, OperationError, Options, Result, Running, backup};
 use crate::cluster::{Context, ReadView};
 
 /// Maximum number of pages of backups in which the source is looked for.
@@ -31,17 +37,51 @@ fn conflict(title: String, detail: impl Into<String>, remedy: impl Into<String>)
     OperationError::Conflict(Explanation::boxed(title, detail, remedy))
 }
 
+/// The detail of an error with several causes.
+fn lines(causes: impl IntoIterator<Item = impl ToString>) -> String {
+    let lines: Vec<_> = causes.into_iter().map(|cause| cause.to_string()).collect();
+    lines.join("\n")
+}
+
+/// Warnings, each with the volumes to which it applies.
+#[derive(Default)]
+struct Warnings(Vec<(String, Vec<String>)>);
+
+impl Warnings {
+    /// Adds warnings about a volume or a group.
+    fn add(&mut self, subject: &str, texts: impl IntoIterator<Item = String>) {
+        for text in texts {
+            match self.0.iter_mut().find(|(known, _)| *known == text) {
+                Some((_, subjects)) => subjects.push(subject.to_owned()),
+                None => self.0.push((text, vec![subject.to_owned()])),
+            }
+        }
+    }
+
+    fn into_lines(self) -> Vec<String> {
+        let line = |(text, subjects): (String, Vec<String>)| format!("{}: {text}", subjects.join(", "));
+        self.0.into_iter().map(line).collect()
+    }
+}
+
 /// Builds the API objects of all mirrors, ordered by name.
 pub fn summaries(view: &mut ReadView) -> BoxFuture<'_, Result<Vec<Mirror>>> {
     Box::pin(async move {
         let rows = mirror::with_volumes(view.rows()).await?;
-        let schedules = schedule::schedules(view.rows()).await?;
-        let remotes = stor_catalogue::remote::remotes(view.rows()).await?;
+        let (mut planner, mut all) = (Planner::load(view.rows()).await?, Vec::new());
         let now = jiff::Timestamp::now();
-        Ok(rows
-            .iter()
-            .map(|row| status::mirror(row, &schedules, &remotes, &view.observations, now))
-            .collect())
+        for row in &rows {
+            let mut mirror =
+                status::mirror(row, &planner.schedules, &planner.remotes, &view.observations, now);
+            let unapplied = planner.unapplied(view.rows(), &row.0, &row.1).await?;
+            mirror.warnings.extend(
+                unapplied
+                    .into_iter()
+                    .map(|note| format!("after a promotion: {note}")),
+            );
+            all.push(mirror);
+        }
+        Ok(all)
     })
 }
 
@@ -82,7 +122,7 @@ async fn find_source(ctx: &Context, spec: &MirrorSpec) -> Result<Record> {
             );
             if newest
                 .get(&key)
-                .is_none_or(|known| known.description.snapshot_id < record.description.snapshot_id)
+                .is_none_or(|known| known.description.order() < record.description.order())
             {
                 newest.insert(key, record);
             }
@@ -108,49 +148,67 @@ async fn find_source(ctx: &Context, spec: &MirrorSpec) -> Result<Record> {
     }
 }
 
+fn check_max_age(seconds: Option<u64>) -> Result<()> {
+    if seconds.is_some_and(|age| !AGE_LIMITS.contains(&age)) {
+        return Err(OperationError::invalid(
+            "the maximum age must be between a minute and a year",
+        ));
+    }
+    Ok(())
+}
+
 /// Creates an empty standby volume, which the leader then fills.
 pub fn create<'a>(ctx: &'a Context, spec: &'a MirrorSpec, options: Options) -> Running<'a> {
     Box::pin(async move {
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
-        if spec.max_age_seconds.is_some_and(|age| !AGE_LIMITS.contains(&age)) {
-            return Err(OperationError::invalid(
-                "the maximum age must be between a minute and a year",
-            ));
-        }
-        let record = find_source(ctx, spec).await?;
-        let source = &record.description;
-        // Without its tenant, the promoted volume would be hidden from its workload.
-        if let Some(owner) = &source.backup.tenant
-            && tenant::tenant(ctx.read_view().await?.rows(), owner)
-                .await?
-                .is_none()
-        {
-            return Err(conflict(
-                format!("volume {} belongs to tenant {owner}", spec.source),
-                "This cluster has no such tenant.",
-                format!(
-                    "run `storctl tenant create {owner}` and `storctl remote grant {} {owner}`",
-                    spec.remote
-                ),
-            ));
-        }
-        let volume = RestoreSpec {
-            name: spec.name.clone(),
-            class: spec.class.clone(),
-            replicas: spec.replicas,
-            ..RestoreSpec::default()
-        };
-        let action = |new| {
-            Action::CreateMirror(Box::new(CreateMirror {
-                new: NewVolume {
-                    id: VolumeId(source.volume_id),
-                    ..new
-                },
-                remote: spec.remote.clone(),
-                source: source.backup.volume.clone(),
-                max_age: spec.max_age_seconds,
-            }))
-        };
-        backup::place_for(ctx, (&spec.remote, &record), &volume, &action, options).await
+        check_max_age(spec.max_age_seconds)?;
+        create_from(ctx, spec, &find_source(ctx, spec).await?, options).await
     })
+}
+
+/// Creates the standby of the volume that has made `record`.
+async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options: Options) -> Result<Done> {
+    let source = &record.description;
+    // Without its tenant, the promoted volume would be hidden from its workload.
+    if let Some(owner) = &source.backup.tenant
+        && tenant::tenant(ctx.read_view().await?.rows(), owner)
+            .await?
+            .is_none()
+    {
+        return Err(conflict(
+            format!("volume {} belongs to tenant {owner}", spec.source),
+            "This cluster has no such tenant.",
+            format!(
+                "run `storctl tenant create {owner}` and `storctl remote grant {} {owner}`",
+                spec.remote
+            ),
+        ));
+    }
+    let volume = RestoreSpec {
+        name: spec.name.clone(),
+        class: spec.class.clone(),
+        replicas: spec.replicas,
+        ..RestoreSpec::default()
+    };
+    let action = |new| {
+        Action::CreateMirror(Box::new(CreateMirror {
+            new: NewVolume {
+                id: VolumeId(source.volume_id),
+                ..new
+            },
+            remote: spec.remote.clone(),
+            source: source.backup.volume.clone(),
+            max_age: spec.max_age_seconds,
+        }))
+    };
+    let settings = Configuration::of(source).and_then(|one| one.settings);
+    let checksums = settings.map(|one| one.checksums).filter(|_| spec.class.is_none());
+    backup::place_for(
+        ctx,
+        (&spec.remote, record),
+        (&volume, checksums),
+        &action,
+        options,
+    )
+    .await
 }

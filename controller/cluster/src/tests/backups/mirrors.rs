@@ -4,7 +4,7 @@ use super::site::{Remote, Site};
 use super::*;
 
 /// A primary and a standby whose volumes have content 1.
-async fn pair(volumes: u128) -> (Site, Site, Remote) {
+pub(super) async fn pair(volumes: u128) -> (Site, Site, Remote) {
     let (mut a, mut b, mut remote) = (
         Site::new(volumes, true).await,
         Site::new(volumes, false).await,
@@ -234,4 +234,45 @@ async fn demotion_takes_a_new_snapshot_once_the_lost_sector_of_its_first_is_repa
     b.switch(Switch::Promote, &[1]).await.unwrap();
     b.settle(remote).await;
     assert_eq!(b.read(1).await, Some(2));
+}
+
+#[tokio::test]
+async fn standby_follows_sequence_numbers_whatever_the_ids_say() {
+    let (mut a, mut b, ref mut remote) = pair(1).await;
+    a.back_up(2, remote).await;
+    remote.last_mut().unwrap().description.snapshot_id = Uuid::max();
+    b.settle(remote).await;
+    a.back_up(3, remote).await;
+    b.settle(remote).await;
+    assert_eq!(b.kept("mirror").await, [3]);
+}
+
+#[tokio::test]
+async fn sequence_numbers_overtake_those_of_an_earlier_catalogue() {
+    let (mut a, mut b, ref mut remote) = pair(1).await;
+    a.back_up(2, remote).await;
+    remote.last_mut().unwrap().description.sequence = Some(1 << 40);
+    b.settle(remote).await;
+    for content in [3, 4] {
+        a.back_up(content, remote).await;
+    }
+    b.settle(remote).await;
+    assert_eq!(b.kept("mirror").await, [4]);
+}
+
+#[tokio::test]
+async fn volumes_of_one_command_are_promoted_together() {
+    let (mut a, mut b, ref mut remote) = pair(2).await;
+    for n in [1, 2] {
+        a.write(n, 2);
+        a.switch(Switch::Demote(None), &[n]).await.unwrap();
+    }
+    a.settle(remote).await;
+    b.failing = Some(2);
+    b.switch(Switch::Promote, &[1, 2]).await.unwrap();
+    b.settle(remote).await;
+    assert_eq!([b.read(1).await, b.read(2).await], [None; 2]);
+    b.failing = None;
+    b.settle(remote).await;
+    assert_eq!([b.read(1).await, b.read(2).await], [Some(2); 2]);
 }

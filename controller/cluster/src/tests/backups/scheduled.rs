@@ -98,6 +98,7 @@ async fn end(c: &mut Catalogue, job: &Job, succeeds: bool) {
         discard: false,
         found_damage: !succeeds,
         found_rival: false,
+        higher_sequence: None,
         damaged: Vec::new(),
         cleared: Vec::new(),
         record: Some(Record::default()),
@@ -448,7 +449,9 @@ async fn engine_for_a_snapshot_records_only_an_unclean_end() {
 async fn job_leaves_a_satellite_that_would_bypass_the_proxy() {
     let (c, dispatcher) = (&mut queued_backup().await, &mut Dispatcher::default());
     let now = Instant::now();
-    let nodes = [("s1", Features::BACKUPS), ("s2", Features::SUPPORTED)].map(|(node, features)| {
+    // A node with `SITES` would be preferred from the start.
+    let newer = Features::SUPPORTED.without(Features::SITES);
+    let nodes = [("s1", Features::BACKUPS), ("s2", newer)].map(|(node, features)| {
         (
             node.to_owned(),
             Arc::new(NodeReport {

@@ -2,7 +2,7 @@
 
 use stor_catalogue::mirror::{self, Mirror};
 use stor_catalogue::snapshot::SnapshotPhase;
-use stor_decisions::mirror::{Facts, decide};
+use stor_decisions::mirror::{Facts, Setting, decide};
 
 use super::*;
 
@@ -175,6 +175,7 @@ impl Site {
                 name: format!("v{n}"),
                 remote: "r".into(),
                 rollback,
+                has_conflict: false,
             });
         }
         let command = SwitchMirrors {
@@ -233,7 +234,12 @@ impl Site {
                 },
             )
         });
-        for step in decide(&all.collect(), self.cluster) {
+        let setting = Setting {
+            cluster: self.cluster,
+            has_sites: true,
+            groups: &[],
+        };
+        for step in decide(&all.collect(), setting) {
             let action = Action::AdvanceMirrors(step);
             self.c.run(action.clone()).await.unwrap();
             // A deposed leader repeats the command.
@@ -289,7 +295,7 @@ impl Site {
                 .task
                 .description()
                 .is_some_and(|one| Some(one.volume_id.as_u128()) == self.failing);
-            let mut found_rival = false;
+            let (mut found_rival, mut higher_sequence) = (false, None);
             match job.task {
                 Task::Overwrite(task) => {
                     self.engine(task.target.as_u128()).await;
@@ -303,6 +309,7 @@ impl Site {
                 }
                 Task::Backup(description) if !fails => {
                     found_rival = stor_backup::lineage::rival(&description, remote).is_some();
+                    higher_sequence = remote.iter().filter_map(|one| one.description.sequence).max();
                     assert!(
                         remote
                             .iter()
@@ -339,6 +346,7 @@ impl Site {
                 discard: false,
                 found_damage: false,
                 found_rival,
+                higher_sequence,
                 damaged: Vec::new(),
                 cleared: Vec::new(),
                 record: None,

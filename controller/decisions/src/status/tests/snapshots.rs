@@ -49,6 +49,7 @@ fn blocked_drain_reports_what_blocks_it() {
             schedules: &[],
             targets: &[],
             mirrors: &[],
+            mirror_groups: &[],
             damaged_backups: &[],
             observed: &observed,
             node_rows: std::slice::from_ref(&drained),

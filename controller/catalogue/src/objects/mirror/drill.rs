@@ -1,0 +1,45 @@
+//! Drills: clones of several standbys from one instant.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::context::{Apply, ApplyResult};
+use crate::objects::snapshot::Restore;
+use crate::outcome::Outcome;
+
+/// The arguments of [`crate::Action::CloneStandbys`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CloneStandbys {
+    /// The name of their group, for the audit log.
+    pub name: String,
+    /// The new volumes, each with its properties.
+    pub clones: Vec<(Restore, BTreeMap<String, String>)>,
+}
+
+impl Apply<'_> {
+    pub(crate) async fn clone_standbys(&mut self, args: &CloneStandbys) -> ApplyResult {
+        if self.dry_run {
+            return self.create_clones(args).await;
+        }
+        // A clone may be rejected for the space that the earlier ones have taken.
+        self.run("SAVEPOINT clones", ()).await?;
+        let result = self.create_clones(args).await;
+        if result.is_err() {
+            self.run("ROLLBACK TO clones", ()).await?;
+        }
+        self.run("RELEASE clones", ()).await?;
+        result
+    }
+
+    async fn create_clones(&mut self, args: &CloneStandbys) -> ApplyResult {
+        for (restore, properties) in &args.clones {
+            self.require_free_name(&restore.new.name).await?;
+            Box::pin(self.restore_snapshot(restore)).await?;
+            if !self.dry_run {
+                self.store_properties(restore.new.id, properties).await?;
+            }
+        }
+        Ok(Outcome::Created)
+    }
+}
