@@ -205,7 +205,11 @@ impl Pair {
         // The operator gives up what was not promoted.
         let before = std::mem::replace(&mut self.members, stamps);
         self.former.retain(|name| !self.members.contains_key(name));
-        for name in before.keys().filter(|name| !self.members.contains_key(*name)) {
+        let given_up: Vec<_> = before
+            .into_keys()
+            .filter(|name| !self.members.contains_key(name))
+            .collect();
+        for name in &given_up {
             if is_demoted {
                 ok(self.standby(), &format!("mirror promote {name} --force"))?;
             }
@@ -222,6 +226,11 @@ impl Pair {
             "{NOT_DONE}: the rejoin has left {writable:?}: {}",
             rejoin.stderr
         );
+        // The creation of a standby may have been under way.
+        given_up
+            .iter()
+            .try_for_each(|name| Self::delete(self.primary(), name))?;
+        self.former.extend(given_up);
         Ok(())
     }
 }
