@@ -66,6 +66,8 @@ fn small_change_in_a_large_volume_transfers_little() -> anyhow::Result<()> {
         timed(a, "mirror rejoin db1 --yes")?;
         timed(b, "mirror demote db1")?;
         timed(a, "mirror promote db1")?;
+        // If the promotion were announced after the run, the standby would skip the run's backup.
+        b.wait_mirror("db1", "follows the new primary", &|one| one.generation == 2)?;
         b.wait_applied("db1", &a.run_schedule("db1")?)?;
         check_traffic("the failover and failback", &[a, b])?;
         a.check("db1", expected)?;
