@@ -104,6 +104,21 @@ fn rejoin_finds_a_conflict_before_the_next_poll() -> anyhow::Result<()> {
 }
 
 #[test]
+fn commands_do_not_report_what_they_could_not_read() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        mirrored(a, b, 1)?;
+        b.relay.set_cut(true);
+        b.refused("mirror rejoin db1 --yes", "remote offsite")?;
+        b.relay.set_cut(false);
+        b.ok("mirror promote db1 --force --yes")?;
+        b.relay.set_cut(true);
+        let promoted = b.ok("mirror promote db1 2>&1")?;
+        ensure!(promoted.contains("may have taken it over"), "{promoted}");
+        Ok(())
+    })
+}
+
+#[test]
 fn member_without_a_standby_is_named_and_stops_a_planned_switch() -> anyhow::Result<()> {
     with_group(|a, b| {
         b.ok("volume create idx1 1Mi")?;

@@ -9,7 +9,7 @@ use stor_backup::site::{self, Exchange, Site};
 use stor_catalogue::command::By;
 use stor_catalogue::mirror::{AdvanceMirrors, DeleteMirrorGroup, MirrorGroup, MirrorStep, RemoteFindings};
 use stor_catalogue::remote::Remote;
-use stor_catalogue::{Action, recovery, volume};
+use stor_catalogue::{Action, recovery};
 use stor_replication::ids::VolumeId;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -18,7 +18,7 @@ use super::mirrors::{Request, result_of};
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, Context, ReadView};
 use crate::operations::mirror::create_member;
-use crate::operations::mirror::survey::Local;
+use crate::operations::mirror::survey::{Local, member_volumes};
 use crate::operations::{OperationError, Options, remote_request};
 
 /// How often a cluster without mirrors checks that its unchanged file is still there.
@@ -206,8 +206,7 @@ impl Sites {
     ) -> sqlx::Result<()> {
         let creation = self.creations.entry(group.id).or_default();
         let mut missing: Vec<_> = group.membership.members.keys().copied().collect();
-        let ids: Vec<_> = missing.iter().map(Uuid::to_string).collect();
-        let existing = volume::volumes(view.rows(), &ids).await?;
+        let existing = member_volumes(view, std::slice::from_ref(group)).await?;
         missing.retain(|id| {
             existing
                 .iter()

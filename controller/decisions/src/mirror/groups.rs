@@ -43,7 +43,7 @@ struct Statement {
 
 /// Whether a statement is about a recorded group. Release 0.3.0, and a file for `apply`, give the schedule another ID in
 /// each cluster.
-fn is_about(cluster: Uuid, membership: &Membership, group: &MirrorGroup) -> bool {
+pub fn is_about(cluster: Uuid, membership: &Membership, group: &MirrorGroup) -> bool {
     let has_ended = group.membership.members.is_empty() && group.primary == cluster;
     [group.id, group.membership.id].contains(&membership.id)
         || membership.name == group.membership.name

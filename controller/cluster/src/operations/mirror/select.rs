@@ -9,7 +9,7 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::{self, Schedule};
 use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
-use stor_decisions::mirror::groups::is_called;
+use stor_decisions::mirror::groups::{is_about, is_called};
 use uuid::Uuid;
 
 use super::conflict;
@@ -50,7 +50,7 @@ pub(super) fn named_groups(
             };
             // Another cluster may have taken the group over with further members.
             let mut same = knowledge.offered(key);
-            same.retain(|one| one.membership.id == own.id || own.members.keys().any(|id| one.has(*id)));
+            same.retain(|one| is_about(local.cluster, own, one));
             group
                 .membership
                 .members

@@ -134,7 +134,7 @@ impl Local {
 }
 
 /// Loads the volumes of the members of some groups.
-pub(super) async fn member_volumes(view: &mut ReadView, groups: &[MirrorGroup]) -> sqlx::Result<Vec<Volume>> {
+pub(crate) async fn member_volumes(view: &mut ReadView, groups: &[MirrorGroup]) -> sqlx::Result<Vec<Volume>> {
     let members = groups.iter().flat_map(|group| group.membership.members.keys());
     let ids: Vec<_> = members.map(Uuid::to_string).collect();
     volume::volumes(view.rows(), &ids).await
