@@ -37,6 +37,7 @@ use stor_api::name;
 use stor_config::Arguments;
 use stor_host::logging;
 use stor_input::duration;
+use tokio::sync::Notify;
 
 use crate::controller::ApiClient;
 use crate::controller::export::{self, Exports, Reconciler};
@@ -132,6 +133,10 @@ struct ControllerArgs {
     /// Move pods away from nodes that Kubernetes and Stor both see as down. Uses the pod's service account.
     #[arg(long, env = "STOR_FAILOVER")]
     failover: bool,
+    /// Seconds after which failover releases a pod that cannot terminate, because its node has lost Stor. Use the
+    /// same value for the node plugin.
+    #[arg(long, env = "STOR_UNMOUNT_SECONDS", value_name = "N", default_value_t = 300, value_parser = duration::seconds)]
+    unmount_seconds: u64,
     #[command(flatten)]
     nfs: export::Settings,
     /// Enable zone topology: if a class keeps the replicas in one zone, create them in the zone of the pod.
@@ -281,9 +286,9 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     let controller =
         |exports| controller::Controller::new(stor.clone(), args.tenant.clone(), options, exports);
     if !args.failover && args.nfs.pod.is_none() {
-        return serve::controller(&socket.endpoint, driver, controller(None)).await;
+        return serve::controller(&socket.endpoint, driver, &controller(None), &Notify::new()).await;
     }
-    let cluster = &Cluster::new(driver, &args.tenant)?;
+    let cluster = &Cluster::new(kubernetes::client()?, driver, &args.tenant);
     let exports = args
         .nfs
         .pod
@@ -297,10 +302,11 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
         cluster,
         stor,
         exports,
+        unmount_timeout: Duration::from_secs(args.unmount_seconds),
     };
     tokio::select! {
-        result = serve::controller(&socket.endpoint, driver, controller) => result,
-        never = cluster.run() => match never {},
+        result = serve::controller(&socket.endpoint, driver, &controller, &cluster.election.cut_off) => result,
+        never = cluster.run(&controller) => match never {},
         never = failover.run(), if args.failover => match never {},
         Some(never) = OptionFuture::from(reconciler.map(Reconciler::run)) => match never {},
     }

@@ -54,13 +54,17 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
-  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`.
+  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`. It
+  # fails the pods that a finalizer keeps, and deletes the VolumeAttachments of a deleted Node.
   - apiGroups: [""]
     resources: [pods]
     verbs: [delete]
   - apiGroups: [""]
-    resources: [nodes/status]
+    resources: [nodes/status, pods/status]
     verbs: [patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [delete]
   # NFS servers admit nodes by address, and Cilium keeps some of those here.
   - apiGroups: [cilium.io]
     resources: [ciliumnodes]
@@ -295,6 +299,7 @@ spec:
             - {name: STOR_CUT_OFF_SECONDS, value: "60"}
             - {name: STOR_MAX_VOLUMES, value: "0"}
             - {name: STOR_FAILOVER, value: "true"}
+            - {name: STOR_UNMOUNT_SECONDS, value: "300"}
             - {name: STOR_NFS_NETWORK_POLICY, value: "true"}
             - name: STOR_NFS_POD
               value: |-

@@ -29,6 +29,17 @@ impl ApiClient {
         })
     }
 
+    #[cfg(test)]
+    pub(crate) fn at(url: String) -> Self {
+        let options = Options {
+            urls: vec![url],
+            token_file: None,
+            ca_file: None,
+            timeout: crate::API_REQUEST_TIMEOUT,
+        };
+        Self::new(options).unwrap()
+    }
+
     /// Returns a client for the current files. While they are invalid, the previous client stays in use.
     pub(crate) fn current(&self) -> Client {
         let mut loaded = lock(&self.loaded);

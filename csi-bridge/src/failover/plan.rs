@@ -9,11 +9,13 @@ use super::workload::{Exclusion, Workload};
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) verdict: Verdict,
+    /// Its Node object is gone.
+    pub(super) is_deleted: bool,
     /// Its pods that have Stor volumes.
     pub(super) workloads: Vec<Workload>,
     /// Pods whose volumes an earlier step may have fenced.
     pub(super) marked: BTreeSet<String>,
-    /// Volumes that the kubelet last reported as in use.
+    /// Volumes that Kubernetes keeps on the node until its kubelet has unmounted them.
     pub(super) in_use: BTreeSet<String>,
     /// Volumes to which, as Stor confirms, the node cannot write.
     pub(super) detached: BTreeSet<String>,
@@ -30,19 +32,34 @@ pub(super) struct Plan {
     pub(super) release: BTreeSet<String>,
     /// Pods to delete without waiting for their kubelet.
     pub(super) evict: BTreeSet<String>,
-    /// Pods to delete gracefully, because their node has returned and their volumes may be dead.
+    /// Pods to delete gracefully, because their volumes may be dead when their kubelet runs.
     pub(super) restart: BTreeSet<String>,
     pub(super) excluded: BTreeMap<String, Exclusion>,
+    /// Pods to tell that their node has lost Stor.
+    pub(super) warn: BTreeSet<String>,
 }
 
 pub(super) fn decide(facts: &Facts) -> Plan {
     let uids = facts.workloads.iter().map(|pod| pod.uid.clone());
     let mut plan = Plan {
-        marked: uids.filter(|uid| facts.marked.contains(uid)).collect(),
+        marked: uids.clone().filter(|uid| facts.marked.contains(uid)).collect(),
         ..Plan::default()
     };
     match facts.verdict {
         Verdict::Ready => plan.restart.clone_from(&plan.marked),
+        Verdict::Disconnected | Verdict::Stranded => {
+            plan.restart.clone_from(&plan.marked);
+            plan.warn = uids.collect();
+            if facts.verdict == Verdict::Stranded {
+                evacuate(facts, &mut plan, |pod| match &pod.exclusion {
+                    _ if !pod.is_stuck => Some(Exclusion::NotStuck),
+                    // Someone has deleted the pod, so it need not come back.
+                    Some(Exclusion::NoOwner | Exclusion::BoundToNode) => None,
+                    other => other.clone(),
+                });
+                plan.excluded.retain(|_, reason| *reason != Exclusion::NotStuck);
+            }
+        }
         Verdict::Unconfirmed | Verdict::MassOutage => {
             // Nothing more is fenced, but a pod that has lost all its volumes gains nothing from waiting.
             let lost =
@@ -53,35 +70,55 @@ pub(super) fn decide(facts: &Facts) -> Plan {
             }
         }
         Verdict::Down => {
-            let kept = exclude(&facts.workloads, &mut plan.excluded);
-            let mut leaving = &facts.in_use - &kept;
-            plan.release = &leaving & &facts.detached;
-            for pod in facts
-                .workloads
-                .iter()
-                .filter(|pod| !plan.excluded.contains_key(&pod.uid))
-            {
-                leaving.extend(pod.volumes.iter().cloned());
-                plan.marked.insert(pod.uid.clone());
-                if pod.volumes.is_subset(&facts.detached) {
-                    plan.evict.insert(pod.uid.clone());
-                }
-            }
-            plan.fence = &leaving - &facts.detached;
+            let kept = evacuate(facts, &mut plan, |pod| pod.exclusion.clone());
+            // No kubelet will finish unmounting the volumes whose pods are gone.
+            plan.fence.extend(&(&facts.in_use - &kept) - &facts.detached);
         }
+    }
+    if facts.is_deleted {
+        // No Node can store the marks. If the kubelet registers again, it stops the pods that are deleted.
+        plan.restart = &plan.marked - &plan.evict;
+        // Kubernetes would attach the volume of a pod that still exists again.
+        plan.release
+            .retain(|volume| facts.workloads.iter().all(|pod| !pod.volumes.contains(volume)));
     }
     plan
 }
 
+/// Says why a pod stays on its node.
+type Rule = fn(&Workload) -> Option<Exclusion>;
+
+/// Plans the departure of all pods that need not stay. Returns the volumes of the others.
+fn evacuate(facts: &Facts, plan: &mut Plan, stays: Rule) -> BTreeSet<String> {
+    let kept = exclude(&facts.workloads, stays, &mut plan.excluded);
+    plan.release = &(&facts.in_use - &kept) & &facts.detached;
+    for pod in facts
+        .workloads
+        .iter()
+        .filter(|pod| !plan.excluded.contains_key(&pod.uid))
+    {
+        plan.marked.insert(pod.uid.clone());
+        plan.fence.extend(&pod.volumes - &facts.detached);
+        if pod.volumes.is_subset(&facts.detached) {
+            plan.evict.insert(pod.uid.clone());
+        }
+    }
+    kept
+}
+
 /// Finds the pods that stay, and returns their volumes. A fence affects all users of a volume on the node, so
 /// an exclusion spreads along shared volumes.
-fn exclude(workloads: &[Workload], excluded: &mut BTreeMap<String, Exclusion>) -> BTreeSet<String> {
+fn exclude(
+    workloads: &[Workload],
+    stays: Rule,
+    excluded: &mut BTreeMap<String, Exclusion>,
+) -> BTreeSet<String> {
     let mut kept = BTreeSet::new();
     loop {
         let before = excluded.len();
         for pod in workloads {
             let shared = pod.volumes.intersection(&kept).next().cloned();
-            if let Some(exclusion) = pod.exclusion.clone().or(shared.map(Exclusion::SharedVolume)) {
+            if let Some(exclusion) = stays(pod).or(shared.map(Exclusion::SharedVolume)) {
                 excluded.entry(pod.uid.clone()).or_insert(exclusion);
                 kept.extend(pod.volumes.iter().cloned());
             }
@@ -94,17 +131,21 @@ fn exclude(workloads: &[Workload], excluded: &mut BTreeMap<String, Exclusion>) -
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Down, MassOutage, Ready, Unconfirmed};
+    use super::Verdict::{Disconnected, Down, MassOutage, Ready, Stranded, Unconfirmed};
     use super::*;
 
     /// Pods are digits and volumes letters. `1ab` is a pod with two volumes; `!` excludes it, and `*` marks it.
-    /// The kubelet uses `a` and `b`.
+    /// With `?` it has no owner, and with `~` it is stuck. The kubelet uses `a` and `b`. `-` deletes the Node.
     fn step(verdict: Verdict, pods: &str, detached: &str) -> String {
         let volumes = |text: &str| text.matches(char::is_alphabetic).map(str::to_owned).collect();
-        let workloads = pods.split_whitespace().map(|pod| Workload {
+        let workloads = pods.trim_matches('-').split_whitespace().map(|pod| Workload {
             uid: pod[..1].to_owned(),
             volumes: volumes(pod),
-            exclusion: pod.contains('!').then_some(Exclusion::OptedOut),
+            exclusion: pod
+                .contains('!')
+                .then_some(Exclusion::OptedOut)
+                .or(pod.contains('?').then_some(Exclusion::NoOwner)),
+            is_stuck: pod.contains('~'),
         });
         let marked = pods
             .split(' ')
@@ -112,6 +153,7 @@ mod tests {
             .map(|pod| &pod[..1]);
         let plan = decide(&Facts {
             verdict,
+            is_deleted: pods.ends_with('-'),
             workloads: workloads.collect(),
             marked: marked.chain(["deleted"]).map(str::to_owned).collect(),
             in_use: volumes("ab"),
@@ -124,6 +166,7 @@ mod tests {
             ("evict", plan.evict),
             ("restart", plan.restart),
             ("keep", plan.excluded.into_keys().collect()),
+            ("warn", plan.warn),
         ];
         let parts = parts.into_iter().filter(|(_, names)| !names.is_empty());
         let parts =
@@ -151,6 +194,31 @@ mod tests {
             ("1a! 2b", "", "mark 2, fence b, keep 1"),
             ("1ab!", "ab", "keep 1"),
             ("1a 2ab 3b! 4c", "", "mark 4, fence c, keep 123"),
+        ] {
+            assert_eq!(step(Down, pods, detached), expected, "{pods}");
+        }
+    }
+
+    #[test]
+    fn node_without_stor_loses_only_pods_that_are_stuck() {
+        for (verdict, pods, detached, expected) in [
+            (Disconnected, "1a~ 2b*", "", "mark 2, restart 2, warn 12"),
+            (Stranded, "1a", "", "warn 1"),
+            (Stranded, "1a~ 2b", "", "mark 1, fence a, warn 12"),
+            (Stranded, "1a~?", "a", "mark 1, release a, evict 1, warn 1"),
+            (Stranded, "1a~ 2a 3b~!", "", "keep 13, warn 123"),
+            (Stranded, "", "a", "release a"),
+        ] {
+            assert_eq!(step(verdict, pods, detached), expected, "{verdict:?} {pods}");
+        }
+    }
+
+    #[test]
+    fn deleted_node_releases_a_volume_after_its_fence_and_its_pods() {
+        for (pods, detached, expected) in [
+            ("1a-", "", "mark 1, fence ab, restart 1"),
+            ("1a-", "ab", "mark 1, release b, evict 1"),
+            ("-", "a", "fence b, release a"),
         ] {
             assert_eq!(step(Down, pods, detached), expected, "{pods}");
         }

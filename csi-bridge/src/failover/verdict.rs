@@ -18,11 +18,25 @@ const RECOVERY_GRACE: Duration = Duration::from_mins(1);
 pub(super) enum Verdict {
     /// Kubernetes sees the node as ready.
     Ready,
+    /// The node is ready, but offline in Stor. Its volumes may work or hang.
+    Disconnected,
+    /// The node has been disconnected for the unmount timeout, and most nodes work.
+    Stranded,
     /// The node is not ready, but Stor does not confirm that it is down.
     Unconfirmed,
     /// The node is down, but most nodes are or recently were. The fault is probably elsewhere.
     MassOutage,
     Down,
+}
+
+impl Verdict {
+    /// Whether Kubernetes sees the node as ready.
+    pub(super) fn is_ready(self) -> bool {
+        match self {
+            Self::Ready | Self::Disconnected | Self::Stranded => true,
+            Self::Unconfirmed | Self::MassOutage | Self::Down => false,
+        }
+    }
 }
 
 /// Stor's view of a node.
@@ -47,6 +61,7 @@ impl History {
         &mut self,
         now: Instant,
         nodes: &Summaries,
+        unmount_timeout: Duration,
         report: impl Fn(&str) -> Option<Report>,
     ) -> BTreeMap<String, Verdict> {
         let mut previous = std::mem::take(&mut self.offline);
@@ -68,22 +83,19 @@ impl History {
         if failing * 2 > total {
             self.last_mass_outage = Some(now);
         }
+        let is_mass_outage = self
+            .last_mass_outage
+            .is_some_and(|last| now - last < RECOVERY_GRACE);
         let verdicts = nodes.iter().map(|(name, node)| {
-            let verdict = if node.not_ready_since.is_none() {
-                Verdict::Ready
-            } else if self
-                .offline
-                .get(name)
-                .is_none_or(|(_, since)| now - *since < MIN_OFFLINE)
-            {
-                Verdict::Unconfirmed
-            } else if self
-                .last_mass_outage
-                .is_some_and(|last| now - last < RECOVERY_GRACE)
-            {
-                Verdict::MassOutage
-            } else {
-                Verdict::Down
+            let offline = self.offline.get(name).map(|(_, since)| now - *since);
+            let offline = offline.filter(|time| *time >= MIN_OFFLINE);
+            let verdict = match (node.not_ready_since, offline) {
+                (None, None) => Verdict::Ready,
+                (None, Some(time)) if time < unmount_timeout || is_mass_outage => Verdict::Disconnected,
+                (None, Some(_)) => Verdict::Stranded,
+                (Some(_), None) => Verdict::Unconfirmed,
+                (Some(_), Some(_)) if is_mass_outage => Verdict::MassOutage,
+                (Some(_), Some(_)) => Verdict::Down,
             };
             (name.clone(), verdict)
         });
@@ -93,7 +105,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Down, MassOutage, Ready, Unconfirmed};
+    use super::Verdict::{Disconnected, Down, MassOutage, Ready, Stranded, Unconfirmed};
     use super::*;
     use crate::kubernetes::nodes::Summary;
 
@@ -126,7 +138,7 @@ mod tests {
                 })
             };
             let now = start + Duration::from_secs(second.parse().unwrap());
-            last = history.judge(now, &nodes.collect(), report)["0"];
+            last = history.judge(now, &nodes.collect(), Duration::from_mins(5), report)["0"];
         }
         last
     }
@@ -136,7 +148,11 @@ mod tests {
         for (case, observations, expected) in [
             ("dead node", "0:duu 20:Duu", Down),
             ("one of two workers", "0:du 20:Du", Down),
-            ("stopped satellite", "0:duu 900:duu", Ready),
+            ("satellite restart", "0:duu 19:duu", Ready),
+            ("lost Stor", "0:duu 299:duu", Disconnected),
+            ("lost Stor for the unmount timeout", "0:duu 300:duu", Stranded),
+            ("lost Stor twice", "0:duu 200:euu 300:euu", Disconnected),
+            ("most nodes lost Stor", "0:ddu 900:ddu", Disconnected),
             ("stopped kubelet", "0:Uuu 900:Uuu", Unconfirmed),
             (
                 "satellite restart without a kubelet",

@@ -1,6 +1,7 @@
 //! Classification of a pod: which Stor volumes it uses, and whether it may be moved.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration, Volume};
@@ -21,6 +22,8 @@ pub(super) enum Exclusion {
     ForeignVolume(String),
     #[error("it shares volume {0} with a pod that stays")]
     SharedVolume(String),
+    #[error("it may still be working")]
+    NotStuck,
 }
 
 /// A pod that has not finished.
@@ -30,6 +33,8 @@ pub(super) struct Workload {
     /// The names of its volumes in Stor.
     pub(super) volumes: BTreeSet<String>,
     pub(super) exclusion: Option<Exclusion>,
+    /// It is deleted, and has outlived its grace period by the unmount timeout.
+    pub(super) is_stuck: bool,
 }
 
 impl Workload {
@@ -38,19 +43,24 @@ impl Workload {
         pod: &Pod,
         handles: &BTreeMap<String, String>,
         not_ready_since: Option<Timestamp>,
+        unmount_timeout: Duration,
     ) -> Self {
+        // The timestamp is the end of the grace period.
+        let end = pod.metadata.deletion_timestamp.as_ref();
+        let overdue = end.and_then(|end| Duration::try_from(Timestamp::now().duration_since(end.0)).ok());
         Self {
             uid: pod.uid().unwrap_or_default(),
             volumes: handles.values().cloned().collect(),
             exclusion: exclusion(pod, handles, not_ready_since),
+            is_stuck: overdue.is_some_and(|time| time >= unmount_timeout),
         }
     }
 }
 
-/// Whether the pod has ended, or is deleted and only kept by a finalizer.
+/// Whether the pod has ended. Until then it keeps its volumes, even if only a finalizer keeps the pod.
 pub(super) fn is_finished(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed")) || pod.metadata.deletion_grace_period_seconds == Some(0)
+    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 pub(super) fn claims(pod: &Pod) -> impl Iterator<Item = String> {
@@ -77,6 +87,15 @@ fn exclusion(
     {
         return Some(Exclusion::OptedOut);
     }
+    let spec = pod.spec.as_ref()?;
+    let foreign = spec.volumes.iter().flatten().find(|volume| {
+        let is_ours = claim(pod, volume).is_some_and(|claim| handles.contains_key(&claim));
+        !is_ours && !is_private(volume) && is_writable(spec, volume)
+    });
+    if let Some(foreign) = foreign {
+        return Some(Exclusion::ForeignVolume(foreign.name.clone()));
+    }
+    // These reasons come last, because they do not keep a pod that is stuck.
     let Some(owner) = pod
         .owner_references()
         .iter()
@@ -84,7 +103,6 @@ fn exclusion(
     else {
         return Some(Exclusion::NoOwner);
     };
-    let spec = pod.spec.as_ref()?;
     // The replacement of a pod that was put on a dead node would be put there too, without end.
     let times = pod.creation_timestamp().zip(not_ready_since);
     if times.is_some_and(|(created, since)| created.0 > since)
@@ -93,11 +111,7 @@ fn exclusion(
     {
         return Some(Exclusion::BoundToNode);
     }
-    let foreign = spec.volumes.iter().flatten().find(|volume| {
-        let is_ours = claim(pod, volume).is_some_and(|claim| handles.contains_key(&claim));
-        !is_ours && !is_private(volume) && is_writable(spec, volume)
-    })?;
-    Some(Exclusion::ForeignVolume(foreign.name.clone()))
+    None
 }
 
 fn tolerates_dead_node(toleration: &Toleration) -> bool {

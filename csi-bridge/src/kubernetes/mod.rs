@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use self::election::Election;
 use self::nodes::Summaries;
+use crate::identity::Health;
 
 /// What pod failover and the NFS exports share.
 pub(crate) struct Cluster {
@@ -25,22 +26,22 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(driver: &str, tenant: &str) -> anyhow::Result<Self> {
-        let client = client()?;
-        Ok(Self {
+    pub(crate) fn new(client: Client, driver: &str, tenant: &str) -> Self {
+        Self {
             election: Election::new(client.clone(), driver),
             client,
             driver: driver.to_owned(),
             tenant: tenant.to_owned(),
             nodes: watch::Sender::default(),
-        })
+        }
     }
 
     /// Takes part in the election and follows the nodes, for as long as the process runs. Cancel-safe.
-    pub(crate) async fn run(&self) -> Infallible {
+    pub(crate) async fn run(&self, stor: &impl Health) -> Infallible {
         let api = Api::all(self.client.clone());
         tokio::select! {
             never = Box::pin(self.election.run()) => never,
+            never = Box::pin(self.election.watch_contact(stor)) => never,
             never = Box::pin(nodes::follow(&api, &self.driver, &self.nodes)) => never,
         }
     }
@@ -48,6 +49,11 @@ impl Cluster {
     /// Empty while Kubernetes does not answer.
     pub(crate) fn nodes(&self) -> Summaries {
         self.nodes.borrow().clone()
+    }
+
+    /// Reports changes of [`Self::nodes`].
+    pub(crate) fn node_changes(&self) -> watch::Receiver<Summaries> {
+        self.nodes.subscribe()
     }
 
     /// Returns the name under which the node's satellite has joined. The CSINode has it too, but loses it when
@@ -60,7 +66,7 @@ impl Cluster {
 /// Creates a client with the pod's service account. Does not connect.
 ///
 /// A kubeconfig file is never used: it could name another cluster, whose nodes have the same names.
-fn client() -> anyhow::Result<Client> {
+pub(crate) fn client() -> anyhow::Result<Client> {
     let config = Config::incluster().context(
         "cannot find the Kubernetes API; run the driver in a pod with a service account token, or turn off \
          `failover` and `nfs_pod`",

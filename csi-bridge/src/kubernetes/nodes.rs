@@ -34,6 +34,12 @@ pub(crate) fn mark_annotation(driver: &str) -> String {
 }
 
 impl Summary {
+    /// Stands for a Node that was deleted. It is not ready, and no pod was put on it after that.
+    pub(crate) const DELETED: Self = Self {
+        not_ready_since: Some(Timestamp::MAX),
+        marked: BTreeSet::new(),
+    };
+
     pub(crate) fn of(node: &Node, driver: &str) -> Self {
         let mut conditions = node
             .status
@@ -89,8 +95,8 @@ async fn list_and_watch(
         while let Some(event) = timeout(RESPONSE_TIMEOUT, events.try_next()).await?? {
             version = match event {
                 WatchEvent::Added(node) | WatchEvent::Modified(node) => {
-                    known
-                        .send_modify(|known| drop(known.insert(node.name_any(), Summary::of(&node, driver))));
+                    let new = Summary::of(&node, driver);
+                    known.send_if_modified(|known| known.insert(node.name_any(), new.clone()) != Some(new));
                     node.resource_version().unwrap_or_default()
                 }
                 WatchEvent::Deleted(node) => {

@@ -77,7 +77,7 @@ node:
   # are not ready when Helm runs.
   maxUnavailable: ""
   # Seconds that a terminating pod waits for an unresponsive volume. After that, data that the pod has not
-  # synced is lost.
+  # synced is lost. Failover waits as long for a pod that cannot stop, because its node has lost Stor.
   unmountSeconds: 300
   # Time between two trims of a mounted volume, which free the space of deleted files. 0 turns trimming off.
   trimInterval: 7d

@@ -14,7 +14,7 @@ const START_SECONDS: i64 = 300;
 pub(super) struct Facts {
     /// Seconds since the Unix epoch.
     pub(super) now: i64,
-    /// Stor sees the pod's node as offline, or Kubernetes sees it as not ready.
+    /// Stor sees the pod's node as offline, or its Node is not ready or deleted.
     pub(super) is_node_suspect: bool,
     /// The server answers on its status port.
     pub(super) answers: bool,

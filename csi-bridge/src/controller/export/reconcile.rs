@@ -144,12 +144,13 @@ impl<'a> Reconciler<'a> {
     async fn step(&self, export: &mut Export, pod: Option<&Pod>, nodes: &Nodes) -> anyhow::Result<()> {
         let node = pod
             .and_then(plan::node)
-            .and_then(|name| nodes.get(&self.cluster.stor_name(name)));
+            .map(|name| nodes.get(&self.cluster.stor_name(name)));
         let status = timeout(STATUS_TIMEOUT, status(pod)).await.ok().flatten();
         let facts = Facts {
             now: jiff::Timestamp::now().as_second(),
-            is_node_suspect: node
-                .is_some_and(|node| !node.is_ready || node.state == Some(NodeState::Offline)),
+            is_node_suspect: node.is_some_and(|known| {
+                known.is_none_or(|node| !node.is_ready || node.state == Some(NodeState::Offline))
+            }),
             answers: status.is_some(),
         };
         if !self.cluster.election.is_leader() {

@@ -50,6 +50,7 @@ spec:
             - {name: STOR_MAX_VOLUMES, value: {{ .Values.node.maxVolumes | quote }}}
             {{- if include "stor.failover" . }}
             - {name: STOR_FAILOVER, value: "true"}
+            - {name: STOR_UNMOUNT_SECONDS, value: {{ .Values.node.unmountSeconds | quote }}}
             {{- end }}
             {{- if include "stor.nfs" . }}
             {{- $nfs := .Values.nfs | default dict }}

@@ -38,13 +38,17 @@ rules:
     resources: [volumeattachments/status]
     verbs: [patch]
   {{- if include "stor.failover" . }}
-  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`.
+  # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`. It
+  # fails the pods that a finalizer keeps, and deletes the VolumeAttachments of a deleted Node.
   - apiGroups: [""]
     resources: [pods]
     verbs: [delete]
   - apiGroups: [""]
-    resources: [nodes/status]
+    resources: [nodes/status, pods/status]
     verbs: [patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [delete]
   {{- end }}
   {{- if include "stor.nfs" . }}
   # NFS servers admit nodes by address, and Cilium keeps some of those here.
