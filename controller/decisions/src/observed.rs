@@ -40,6 +40,9 @@ use crate::wait_clock::Overdue;
 /// Why no replica moves to the node on which a volume is attached at an epoch.
 pub type LocalityObstacles = BTreeMap<(VolumeId, Epoch), String>;
 
+/// By volume, the node on which the leader last saw its target serve.
+pub type LastGateways = BTreeMap<VolumeId, String>;
+
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A node without a report for this long is offline: three heartbeats, plus a margin for a busy machine.
@@ -76,6 +79,8 @@ pub struct Observations {
     pub overdue: Arc<Overdue>,
     /// The result of the leader's last pass for data locality.
     pub locality_obstacles: Arc<LocalityObstacles>,
+    /// The result of the leader's last pass for targets.
+    pub last_gateways: Arc<LastGateways>,
     /// The state directory of each controller that has responded.
     pub controller_directories: Arc<BTreeMap<String, StateDirectory>>,
     /// The software of each controller that has responded.
@@ -101,6 +106,7 @@ impl Observations {
             leader_uptime: Duration::MAX,
             overdue: Arc::default(),
             locality_obstacles: Arc::default(),
+            last_gateways: Arc::default(),
             controller_directories: Arc::default(),
             controller_software: Arc::default(),
             task_failures: Arc::default(),
@@ -295,6 +301,7 @@ pub struct Observed {
     withdrawals: watch::Sender<Arc<Withdrawals>>,
     overdue: watch::Sender<Arc<Overdue>>,
     locality_obstacles: watch::Sender<Arc<LocalityObstacles>>,
+    last_gateways: watch::Sender<Arc<LastGateways>>,
     controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
     controller_software: watch::Sender<Arc<BTreeMap<String, ControllerSoftware>>>,
     task_failures: watch::Sender<Arc<BTreeMap<&'static str, TaskFailures>>>,
@@ -310,6 +317,7 @@ impl Default for Observed {
             withdrawals: watch::Sender::default(),
             overdue: watch::Sender::default(),
             locality_obstacles: watch::Sender::default(),
+            last_gateways: watch::Sender::default(),
             controller_directories: watch::Sender::default(),
             controller_software: watch::Sender::default(),
             task_failures: watch::Sender::default(),
@@ -357,6 +365,7 @@ impl Observed {
         self.duplicates.clear();
         self.set_overdue(Overdue::default());
         self.set_locality_obstacles(LocalityObstacles::new());
+        self.set_last_gateways(LastGateways::new());
     }
 
     /// Stores the result of a scan for overdue operations.
@@ -367,6 +376,11 @@ impl Observed {
     /// Stores the result of a pass for data locality.
     pub fn set_locality_obstacles(&self, obstacles: LocalityObstacles) {
         self.locality_obstacles.send_replace(Arc::new(obstacles));
+    }
+
+    /// Stores the result of a pass for targets.
+    pub fn set_last_gateways(&self, gateways: LastGateways) {
+        self.last_gateways.send_replace(Arc::new(gateways));
     }
 
     /// Stores the state directories that the controllers have reported.
@@ -407,6 +421,7 @@ impl Observed {
         observations.withdrawals = Arc::clone(&self.withdrawals.borrow());
         observations.overdue = Arc::clone(&self.overdue.borrow());
         observations.locality_obstacles = Arc::clone(&self.locality_obstacles.borrow());
+        observations.last_gateways = Arc::clone(&self.last_gateways.borrow());
         observations.controller_directories = Arc::clone(&self.controller_directories.borrow());
         observations.controller_software = Arc::clone(&self.controller_software.borrow());
         observations.task_failures = Arc::clone(&self.task_failures.borrow());

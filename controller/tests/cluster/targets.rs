@@ -152,6 +152,32 @@ async fn target_follows_moves_drains_and_the_death_of_its_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drained_node_keeps_its_target_until_another_serves_it() {
+    let (_root, controllers) = cluster(1).await;
+    let (client, leader) = (controllers[0].client(), &controllers[0]);
+    let _storage = storage(&controllers, 2).await;
+    let (_g1, g2) = (
+        gateway(&controllers, "g1").await,
+        gateway(&controllers, "g2").await,
+    );
+    create(&client, "t", &["g1", "g2"]).await;
+    served_by(&client, "t", "g1").await;
+    g2.state.lock().unwrap().stuck = true;
+    client.drain_node("g1").await.unwrap();
+    until("g2 starts the target", async || desired(&g2).is_some()).await;
+    let is_listed = async || text(leader, "/api/v1/targets?node=g1").await.contains("lun");
+    assert!(is_listed().await);
+    let plan = client.send(calls::drain_node("g1").dry_run()).await.unwrap();
+    assert_eq!(
+        plan.steps,
+        ["wait until target t serves again: node g2 has not started the target"]
+    );
+    g2.state.lock().unwrap().stuck = false;
+    served_by(&client, "t", "g2").await;
+    assert!(!is_listed().await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_creation_leaves_only_its_reason() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();

@@ -1,4 +1,5 @@
-//! `storctl node drain` and `storctl node lost`: evacuate a node and wait until it holds no replicas.
+//! `storctl node drain` and `storctl node lost`: evacuate a node and wait until it holds no replicas, and its
+//! targets serve elsewhere.
 
 use stor_api::calls::{self, Call};
 use stor_api::client::Filter;
@@ -77,10 +78,10 @@ async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -
             return Ok(PollResult::Pending(describe_remaining_replicas(&remaining), None));
         }
         // An older controller does not know the path.
-        let targets = found(context.client.targets().await)?.unwrap_or_default();
-        if let Some(target) = targets.iter().find(|one| one.gateway.as_deref() == Some(name)) {
+        let targets = found(context.client.targets_matching(&filter).await)?.unwrap_or_default();
+        if let Some(target) = targets.first() {
             return Ok(PollResult::Pending(
-                format!("target {} remaining", target.name),
+                format!("target {} remaining: {}", target.name, target.state.word()),
                 None,
             ));
         }

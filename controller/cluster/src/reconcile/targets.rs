@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use stor_catalogue::target::{self, AdvanceTarget, TargetStep};
 use stor_catalogue::{Action, class, node};
+use stor_decisions::observed::LastGateways;
 use stor_decisions::target::{Decision, Facts, Failover};
 
 use super::{Pass, Task, Trigger};
@@ -52,19 +53,21 @@ impl Targets {
             return Ok(actions);
         }
         let (nodes, observed) = (&node::nodes(view.rows()).await?, &view.observations.clone());
+        let mut last_gateways = LastGateways::new();
         for (target, volume) in &targets {
             let key = (target.spec.name.clone(), target.created.clone());
             let mut failover = earlier.remove(&key).unwrap_or_default();
-            let decision = failover.decide(
-                &Facts {
-                    target,
-                    volume,
-                    nodes,
-                    observed,
-                },
-                now,
-            );
-            self.is_busy |= decision.is_some() || failover.is_waiting();
+            let facts = Facts {
+                target,
+                volume,
+                nodes,
+                observed,
+            };
+            if let Some(node) = facts.last_gateway() {
+                last_gateways.insert(volume.row.volume, node.to_owned());
+            }
+            let decision = failover.decide(&facts, now);
+            self.is_busy |= decision.is_some() || failover.is_waiting() || facts.is_gateway_overdue();
             self.failovers.insert(key, failover);
             let step = match decision {
                 None => continue,
@@ -93,6 +96,8 @@ impl Targets {
                 step,
             }));
         }
+        // Before a move is proposed, so that a drain never loses sight of its target.
+        cluster.observed.set_last_gateways(last_gateways);
         Ok(actions)
     }
 }

@@ -6,14 +6,14 @@ mod failover;
 mod tests;
 
 use stor_catalogue::node::Node;
-use stor_catalogue::target::{Target, gateway};
+use stor_catalogue::target::{Target, TargetPhase, gateway};
 use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{EngineActivity, EngineState, TargetState};
 
 pub use candidates::can_export;
 pub use failover::{Decision, Failover};
 
-use crate::observed::Observations;
+use crate::observed::{HEARTBEAT, OFFLINE_AFTER, Observations};
 use crate::offline_use::engine_activity;
 
 /// Longest text of a node that enters a reason, in characters.
@@ -62,6 +62,34 @@ impl<'a> Facts<'a> {
     /// The node on which the volume is attached.
     pub fn gateway(&self) -> Option<&'a str> {
         gateway(self.volume).map(|(node, _)| node)
+    }
+
+    /// The node that serves the target or last did. `None` if this leader has never seen it serve.
+    pub fn last_gateway(&self) -> Option<&'a str> {
+        if self.condition().0 == Condition::Serving {
+            return self.gateway();
+        }
+        let known = self.observed.last_gateways.get(&self.volume.row.volume);
+        known.map(String::as_str)
+    }
+
+    /// Whether `node` is the gateway, or is being evacuated and has handed over a target that does not serve yet.
+    ///
+    /// The catalogue does not record where a target came from, so a new leader counts every node that it admits.
+    pub fn belongs_to(&self, node: &str) -> bool {
+        let has_left = |row: &Node| {
+            row.name == node
+                && row.evacuation.is_some()
+                && self.target.phase == TargetPhase::Published
+                && self.last_gateway().map_or(self.admits(row), |last| last == node)
+        };
+        self.gateway() == Some(node) || self.nodes.iter().any(has_left)
+    }
+
+    /// Whether the gateway will be offline unless its next heartbeat arrives.
+    pub fn is_gateway_overdue(&self) -> bool {
+        let silence = self.gateway().map(|node| self.observed.silence(node));
+        silence.is_some_and(|silence| silence < OFFLINE_AFTER && silence + HEARTBEAT >= OFFLINE_AFTER)
     }
 
     /// Whether the online replicas confirm that no engine has reached them for seconds.

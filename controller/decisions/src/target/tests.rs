@@ -153,6 +153,15 @@ impl Scene {
         )
     }
 
+    fn facts<'a>(&'a self, observed: &'a Observations) -> Facts<'a> {
+        Facts {
+            target: &self.target,
+            volume: &self.volume,
+            nodes: &self.nodes,
+            observed,
+        }
+    }
+
     /// Describes the first decision within `seconds`.
     fn run(&mut self, seconds: u32) -> String {
         for second in 0..seconds {
@@ -183,6 +192,18 @@ fn dead_gateway_is_replaced_and_does_not_get_the_target_back() {
     scene.attach("s4");
     scene.offline.clear();
     assert_eq!(scene.run(999), "nothing");
+}
+
+#[test]
+fn gateway_is_overdue_in_the_second_before_it_is_offline() {
+    let scene = Scene::new();
+    let report = Arc::new(NodeReport::new(Status::default(), scene.now, String::new()));
+    let overdue = [0, 2900, 3000, 3900, 4000].map(|millis| {
+        let now = scene.now + Duration::from_millis(millis);
+        let observed = Observations::new([("s3".into(), Arc::clone(&report))].into(), now);
+        scene.facts(&observed).is_gateway_overdue()
+    });
+    assert_eq!(overdue, [false, false, true, true, false]);
 }
 
 #[test]
@@ -277,6 +298,34 @@ fn drain_moves_the_target_and_returns_it_if_the_destination_is_gone() {
     assert_eq!(scene.run(99), "Attach s4 at 20");
     (scene.volume.row.owner, scene.offline) = (None, vec!["s4"]);
     assert_eq!(scene.run(1), "Attach s3 at 0");
+}
+
+#[test]
+fn target_belongs_to_an_evacuated_node_until_it_serves_elsewhere() {
+    let mut scene = Scene::new();
+    scene.target.spec.nodes.clear();
+    scene.attach("s4");
+    let drain = Some(EvacuationMode::Drain);
+    for (evacuation, state, last, expected) in [
+        (drain, TargetState::Starting, Some("s3"), "s3 s4"),
+        (drain, TargetState::Failed, Some("s3"), "s3 s4"),
+        (drain, TargetState::Serving, Some("s3"), "s4"),
+        (drain, TargetState::Starting, Some("s4"), "s4"),
+        (None, TargetState::Starting, Some("s3"), "s4"),
+        // A new leader.
+        (drain, TargetState::Starting, None, "s1 s3 s4"),
+        (drain, TargetState::Serving, None, "s4"),
+    ] {
+        (scene.nodes[0].evacuation, scene.nodes[1].evacuation) = (evacuation, evacuation);
+        scene.state = state;
+        let mut observed = scene.observations();
+        let known = last.map(|node| (scene.volume.row.volume, node.to_owned()));
+        observed.last_gateways = Arc::new(known.into_iter().collect());
+        let facts = scene.facts(&observed);
+        let mut nodes = vec!["s1", "s3", "s4"];
+        nodes.retain(|node| facts.belongs_to(node));
+        assert_eq!(nodes.join(" "), expected, "{evacuation:?} {state:?} {last:?}");
+    }
 }
 
 #[test]

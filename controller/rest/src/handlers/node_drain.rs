@@ -24,7 +24,7 @@ use crate::response::{HandlerResult, plan_with_loss};
 /// is in sync. With `dry_run`, returns the remaining steps, also for a drain that is already in progress.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/drain", operation_id = "nodes_drain", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 202, body = NodeDetails, description = "The drain has finished when no volume has a replica on the node"),
+    responses((status = 202, body = NodeDetails, description = "The drain has finished when no replica and no target is listed for the node"),
         (status = "default", body = Problem)))]
 pub(super) async fn drain(
     Extension(ctx): Extension<Context>,
@@ -87,9 +87,11 @@ async fn evacuate(
                  snapshot"
             )
         }));
-        let targets = target::summaries(&mut view).await?;
-        let served = targets.iter().filter(|one| one.gateway.as_ref() == Some(&name));
-        steps.extend(served.map(|one| match one.standby.first() {
+        let targets = target::summaries_of(&mut view, Some(&name)).await?;
+        steps.extend(targets.iter().map(|one| match one.standby.first() {
+            _ if one.gateway.as_ref() != Some(&name) => {
+                format!("wait until target {} serves again: {}", one.name, one.reason)
+            }
             Some(next) => format!("move target {} from {name} to {next}", one.name),
             None => format!(
                 "leave target {} on {name} because it cannot be moved: {}",

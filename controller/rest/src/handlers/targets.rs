@@ -14,17 +14,17 @@ use crate::extract::{Body, ListParams, MutationOptions, NoParams, ObjectChange, 
 use crate::response::{HandlerResult, change, created, object, paginate};
 
 /// List block targets, sorted by name.
+///
+/// With `node`, lists the targets of that gateway. An evacuated node keeps its targets until they serve
+/// elsewhere.
 #[utoipa::path(get, path = "/api/v1/targets", operation_id = "targets_list", tag = "targets", params(ListParams),
     responses((status = 200, body = Page<Target>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let mut items = target::summaries(&mut ctx.read_view().await?).await?;
-    items.retain(|item| {
-        (list.node.is_none() || list.node == item.gateway)
-            && list.volume.as_ref().is_none_or(|name| *name == item.volume)
-    });
+    let mut items = target::summaries_of(&mut ctx.read_view().await?, list.node.as_deref()).await?;
+    items.retain(|item| list.volume.as_ref().is_none_or(|name| *name == item.volume));
     Ok(paginate(items, &list, |item: &Target| item.name.clone()))
 }
 

@@ -381,6 +381,11 @@ impl Client {
         self.list("/api/v1/targets", &Filter::default()).await
     }
 
+    /// The block targets that match a filter. An evacuated node keeps its targets until they serve elsewhere.
+    pub async fn targets_matching(&self, filter: &Filter) -> Result<Vec<Target>, Error> {
+        self.list("/api/v1/targets", filter).await
+    }
+
     /// One block target.
     pub async fn target(&self, name: &str) -> Result<Target, Error> {
         self.get(&format!("/api/v1/targets/{}", segment(name))).await

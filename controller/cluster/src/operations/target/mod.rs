@@ -62,6 +62,11 @@ pub async fn summary(view: &mut ReadView, name: &str) -> Result<objects::Target>
 
 /// The API objects of all targets, ordered by name. Cancel-safe.
 pub async fn summaries(view: &mut ReadView) -> sqlx::Result<Vec<objects::Target>> {
+    summaries_of(view, None).await
+}
+
+/// Like [`summaries`]. With a node, only the targets that [belong to it](Facts::belongs_to). Cancel-safe.
+pub async fn summaries_of(view: &mut ReadView, node: Option<&str>) -> sqlx::Result<Vec<objects::Target>> {
     let all = target::with_volumes(view.rows()).await?;
     if all.is_empty() {
         return Ok(Vec::new());
@@ -69,14 +74,14 @@ pub async fn summaries(view: &mut ReadView) -> sqlx::Result<Vec<objects::Target>
     let (nodes, observed) = (&node::nodes(view.rows()).await?, &view.observations);
     Ok(all
         .iter()
-        .map(|(target, volume)| {
-            status::target(&Facts {
-                target,
-                volume,
-                nodes,
-                observed,
-            })
+        .map(|(target, volume)| Facts {
+            target,
+            volume,
+            nodes,
+            observed,
         })
+        .filter(|facts| node.is_none_or(|node| facts.belongs_to(node)))
+        .map(|facts| status::target(&facts))
         .collect())
 }
 
