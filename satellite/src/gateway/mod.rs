@@ -80,7 +80,7 @@ impl VolumeTarget {
         let spec = match &target.spec {
             Ok(spec) => spec,
             Err(error) => {
-                self.stop();
+                self.stop(false);
                 self.waiting = Some(failed(error.clone()));
                 return;
             }
@@ -109,14 +109,14 @@ impl VolumeTarget {
         });
     }
 
-    /// Starts to remove the target.
-    pub(crate) fn stop(&mut self) {
+    /// Starts to remove the target. `is_planned` says that no other node takes over before this one has detached.
+    pub(crate) fn stop(&mut self, is_planned: bool) {
         self.waiting = None;
         if let Err(error) = self.start_worker(None) {
             tracing::error!(volume = %self.volume, %error, "cannot start a thread to remove the target; restart the satellite");
         }
         if let Some(worker) = &self.worker {
-            worker.update(|wish| wish.stop = true);
+            worker.update(|wish| (wish.stop, wish.is_planned) = (true, is_planned));
         }
     }
 

@@ -2,11 +2,15 @@
 //!
 //! ```text
 //! start:  probe → configure → assign the address → listen → announce
-//! stop:   withdraw the address → disconnect → remove
+//! move:   disconnect → withdraw the address → remove
+//! fence:  withdraw the address → disconnect → remove
 //! ```
 //!
 //! Initiators retry after silence or a refused connection, but may give up when a target rejects their login. The
 //! listener therefore opens only on a complete target. It follows the address, which nvmet needs in order to bind.
+//!
+//! A connection that is closed without its address ends silently. The initiator then notices a move only when a
+//! retransmission reaches the next gateway, and TCP doubles the time between those.
 //!
 //! The right to the address is the engine's lease, which needs every in-sync replica and no controller.
 
@@ -23,7 +27,7 @@ use super::spec::Spec;
 /// its lease every one or two seconds, and reports it every second.
 const MAX_LEASE_AGE: Duration = Duration::from_secs(3);
 /// Time since the end of the lease at which the address is withdrawn. The leader waits as long before a failover.
-const WITHDRAWAL_LEASE_AGE: Duration = Duration::from_secs(8);
+const WITHDRAWAL_LEASE_AGE: Duration = Duration::from_secs(7);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of announcements, a second apart, that outlast the address of a replaced gateway.
 const INITIAL_ANNOUNCEMENTS: u32 = 30;
@@ -70,6 +74,8 @@ pub(super) struct Wish {
     pub(super) lease: Option<Duration>,
     /// Remove the target. This is final.
     pub(super) stop: bool,
+    /// The stop is part of a clean detach, which the next gateway waits for.
+    pub(super) is_planned: bool,
 }
 
 /// What the volume's task is told.
@@ -146,7 +152,7 @@ impl Service {
             (self.stage, self.failures, self.retry_at) = (Stage::Configure, 0, host.now() + RETRY_INTERVAL);
         }
         let result = if wish.stop || self.failures >= MAX_FAILURES {
-            self.tear_down(host)
+            self.tear_down(wish, host)
         } else {
             // Sessions survive a short loss of the link, so only the address goes.
             self.serve(wish, host)
@@ -224,9 +230,15 @@ impl Service {
         Ok(())
     }
 
-    fn tear_down(&mut self, host: &mut dyn Host) -> Result {
+    fn tear_down(&mut self, wish: &Wish, host: &mut dyn Host) -> Result {
         self.listening = None;
-        self.withdraw(host)?;
+        // A stopping target learns of no later lease, so sessions that hang cannot keep the address.
+        let has_lease = wish
+            .lease
+            .is_some_and(|lease| host.now() <= lease + MAX_LEASE_AGE);
+        if !(wish.is_planned && has_lease) || self.stage == Stage::Remove {
+            self.withdraw(host)?;
+        }
         if self.has_job || host.now() < self.retry_at {
             return Ok(());
         }

@@ -120,6 +120,7 @@ mod tests {
             text.contains("password -v SECRET\n  iscsiadm -m node -T t -p [2001:db8::5]:7 --login\n"),
             "{text}"
         );
+        assert!(text.contains("noop_out_interval' -v 2\n"), "{text}");
         described.target.protocol = TargetProtocol::NvmeTcp;
         described.secrets = Some([("host".into(), Secret("key".into()))].into());
         let text = describe(&described);

@@ -198,7 +198,11 @@ impl Target {
                     ip.to_owned()
                 };
                 let node = format!("iscsiadm -m node -T {name} -p {host}:{port}");
-                let mut lines = vec![format!("{node} -o new")];
+                // With the default of 5 s, open-iscsi first tries to reconnect 12 s after a gateway has died.
+                let mut lines = vec![
+                    format!("{node} -o new"),
+                    format!("{node} -o update -n 'node.conn[0].timeo.noop_out_interval' -v 2"),
+                ];
                 if self.authentication {
                     lines.push(format!(
                         "{node} -o update -n node.session.auth.authmethod -v CHAP \

@@ -27,8 +27,17 @@ impl VolumeTask {
                 return step;
             }
         };
-        self.target.stop();
+        self.stop_target();
         if may_proceed { step } else { Step::Wait(None) }
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.fenced || self.engine_state() == Some(State::Fenced)
+    }
+
+    fn stop_target(&mut self) {
+        let is_planned = matches!(self.goal(), Goal::Stop(_)) && !self.is_replaced();
+        self.target.stop(is_planned);
     }
 
     fn update_target(&mut self) {
@@ -38,10 +47,10 @@ impl VolumeTask {
             return;
         }
         let state = self.engine_state();
-        let may_serve = matches!(goal, Goal::Serve(_)) && !self.fenced && state != Some(State::Fenced);
+        let may_serve = matches!(goal, Goal::Serve(_)) && !self.is_replaced();
         let target = self.engine.as_ref().and_then(|engine| engine.target.as_ref());
         let Some(target) = target.filter(|_| may_serve) else {
-            return self.target.stop();
+            return self.stop_target();
         };
         let is_ready = self.device == Device::Attached && state == Some(State::Serving);
         let backing = Backing {

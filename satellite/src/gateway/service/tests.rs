@@ -115,7 +115,7 @@ impl Rig {
 }
 
 #[test]
-fn stop_at_any_step_withdraws_the_address_first() {
+fn unplanned_stop_at_any_step_withdraws_the_address_first() {
     for steps in 0..5 {
         let mut rig = Rig::new();
         rig.run(steps);
@@ -125,6 +125,27 @@ fn stop_at_any_step_withdraws_the_address_first() {
         assert_eq!(rig.run(1), ["remove"]);
         assert!(rig.is_isolated());
         assert!(rig.run(1).is_empty() && rig.progress.is_none());
+    }
+}
+
+#[test]
+fn planned_stop_closes_the_sessions_while_it_has_the_address() {
+    let mut rig = Rig::serving();
+    (rig.wish.stop, rig.wish.is_planned, rig.cut_off) = (true, true, true);
+    assert_eq!(rig.run(1), ["disconnect"]);
+    assert_eq!(rig.run(1), ["withdraw", "remove"]);
+    assert!(rig.run(1).is_empty() && rig.progress.is_none());
+}
+
+#[test]
+fn planned_stop_that_hangs_loses_the_address_with_the_lease_or_a_fence() {
+    for (steps, is_planned) in [(MAX_LEASE_AGE.as_secs(), true), (1, false)] {
+        let mut rig = Rig::serving();
+        (rig.wish.stop, rig.wish.is_planned) = (true, true);
+        (rig.cut_off, rig.host.hanging) = (true, true);
+        assert_eq!(rig.run(steps), ["disconnect"]);
+        rig.wish.is_planned = is_planned;
+        assert_eq!(rig.run(1), ["withdraw"]);
     }
 }
 
