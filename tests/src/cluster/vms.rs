@@ -9,7 +9,8 @@ use super::{CONTROLLERS, Cluster};
 use crate::network::PEER_PORT;
 use crate::vm::{self, Kernel, Setup, Share, Vm};
 
-const STATE_DISK_BYTES: u64 = 64 << 20;
+/// The image is sparse. It has room for a pool.
+const STATE_DISK_BYTES: u64 = 512 << 20;
 
 impl Cluster {
     /// Boots a VM on the cluster's network. It shares [`Cluster::scratch`] under the same path, and its
@@ -37,7 +38,8 @@ impl Cluster {
         Ok(vm)
     }
 
-    /// Starts the agent in the VM `name`, and waits until its node is online. The first call creates the node.
+    /// Starts the agent in the VM `name`, and waits until its node is online. The first call creates a diskless
+    /// node, unless the test has created the node and its token.
     /// The agent's pid is in the VM's `/run/agent.pid`, and its log is with those of the other daemons.
     pub fn start_agent_in(&self, vm: &mut Vm, name: &str, options: &str) -> anyhow::Result<()> {
         if self.run(self.client.node(name)).is_err() {

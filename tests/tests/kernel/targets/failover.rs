@@ -1,15 +1,15 @@
 //! Changes of the gateway under load.
 
 use anyhow::{Context as _, ensure};
-use stor_tests::cluster::{STORAGE, machine_of};
+use stor_api::objects::TargetState;
+use stor_tests::cluster::{POOL, STORAGE, machine_of};
 use stor_tests::network::{Cut, Traffic};
-use stor_tests::process;
 use stor_tests::vm::Kernel;
 use stor_tests::volume::Volume;
 
 use super::initiator::{PROTOCOLS, Protocol};
 use super::load::{Load, Written};
-use super::rig::{self, COMMON_REPLICA, GATEWAYS, Rig};
+use super::rig::{self, GATEWAYS, Rig};
 
 /// An event that takes both targets from the first gateway to the second, and leaves the first as the standby.
 type Event = fn(&mut Rig<'_>, &str, &str) -> anyhow::Result<[Written; 2]>;
@@ -19,6 +19,21 @@ fn planned_move(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Writ
     for Protocol { name, .. } in PROTOCOLS {
         rig.storctl(&format!("target move {name} --to {to}"))?;
     }
+    rig.wait_standby(from)?;
+    load.verify(rig)
+}
+
+fn drain(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
+    let load = Load::start(rig)?;
+    rig.storctl(&format!("node drain {from}"))?;
+    for protocol in PROTOCOLS {
+        let target = rig.target(protocol)?;
+        ensure!(
+            target.state == TargetState::Serving && target.gateway.as_deref() == Some(to),
+            "the drain has returned early: {target:?}"
+        );
+    }
+    rig.storctl(&format!("node undrain {from}"))?;
     rig.wait_standby(from)?;
     load.verify(rig)
 }
@@ -36,20 +51,17 @@ fn power_cut(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written
     Ok(written)
 }
 
-/// Stands for the death of a gateway that holds a replica.
+/// The gateway holds one of three replicas of each volume, as in a cluster of three machines. It needs a pool.
 fn power_cut_with_replica(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
-    let replica = rig
-        .cluster
-        .pid(COMMON_REPLICA)
-        .context("the storage node is not running")?;
-    let load = Load::start(rig)?;
-    rig.cut_power(from)?;
-    process::pause(replica, &rig.cluster.dir())?;
-    rig.wait_serving(to)?;
-    let written = load.verify(rig)?;
-    process::resume(replica, &rig.cluster.dir())?;
-    rig.boot(from)?;
-    rig.wait_standby(from)?;
+    for Protocol { name, .. } in PROTOCOLS {
+        rig.storctl(&format!("replica add {name} --node {from}"))?;
+        Volume::of(rig.cluster, name).wait_membership(from, true)?;
+    }
+    let written = power_cut(rig, from, to)?;
+    for Protocol { name, .. } in PROTOCOLS {
+        Volume::of(rig.cluster, name).wait_in_sync()?;
+        rig.storctl(&format!("replica remove {name} --node {from} --yes"))?;
+    }
     Ok(written)
 }
 
@@ -111,16 +123,18 @@ fn restart_agent(rig: &mut Rig<'_>, gateway: &str) -> anyhow::Result<()> {
     load.verify(rig).map(drop)
 }
 
-/// Runs each event `rounds` times, starting from `g1`, and prints a table of the longest writes.
+/// Runs each event `rounds` times, starting from `g1`, and prints the longest write of each round and
+/// protocol as `pause<TAB>PROTOCOL-EVENT<TAB>SECONDS`.
 fn run_events(rig: &mut Rig<'_>, rounds: usize, events: &[(&str, Event)]) -> anyhow::Result<()> {
     let [mut from, mut to] = GATEWAYS;
-    println!("\n| event | iSCSI pause, s | NVMe/TCP pause, s |\n|---|--:|--:|");
+    // The test harness may have started a line.
+    println!();
     for (name, event) in events {
-        let mut pauses = [Vec::new(), Vec::new()];
         for _ in 0..rounds {
             let written = event(rig, from, to).with_context(|| format!("{name}, from {from} to {to}"))?;
-            for (pauses, written) in pauses.iter_mut().zip(written) {
-                pauses.push(format!("{:.1}", written.longest_write.as_secs_f64()));
+            for (protocol, written) in ["iscsi", "nvme"].into_iter().zip(written) {
+                let seconds = written.longest_write.as_secs_f64();
+                println!("pause\t{protocol}-{name}\t{seconds:.1}");
             }
             rig.wait_serving(to)?;
             for protocol in PROTOCOLS {
@@ -128,10 +142,6 @@ fn run_events(rig: &mut Rig<'_>, rounds: usize, events: &[(&str, Event)]) -> any
             }
             (from, to) = (to, from);
         }
-        println!(
-            "| {name} | {} |",
-            pauses.map(|pauses| pauses.join(", ")).join(" | ")
-        );
     }
     Ok(())
 }
@@ -142,18 +152,10 @@ fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Resul
         rig.create_targets()?;
         rig.connect()?;
         restart_agent(rig, "g1").context("agent restart")?;
-        run_events(
-            rig,
-            1,
-            &[("planned move", planned_move), ("power cut", power_cut)],
-        )?;
+        run_events(rig, 1, &[("drain", drain), ("dead", power_cut)])?;
         // Two rounds fence both an nbd and a ublk device. The freeze is last, so that a stale write to a single
         // replica would remain for the comparison.
-        run_events(
-            rig,
-            2,
-            &[("dead agent", dead_agent), ("frozen gateway", frozen_gateway)],
-        )?;
+        run_events(rig, 2, &[("dead-agent", dead_agent), ("frozen", frozen_gateway)])?;
         let log = rig.storctl("event list --limit 0 -o json")?;
         ensure!(
             log.contains("target-failed-over"),
@@ -173,10 +175,16 @@ fn pauses() -> anyhow::Result<()> {
     rig::with(Kernel::complete(), |rig| {
         rig.create_targets()?;
         rig.connect()?;
+        for gateway in GATEWAYS {
+            rig.run(gateway, "mkdir /var/lib/stor/pool && sync")?;
+            rig.storctl(&format!(
+                "pool create {POOL} --node {gateway} --dir /var/lib/stor/pool --tag for-iscsi --tag for-nvme-tcp"
+            ))?;
+        }
         let events: [(_, Event); 3] = [
-            ("planned move", planned_move),
-            ("power cut", power_cut),
-            ("power cut, with a replica", power_cut_with_replica),
+            ("move", planned_move),
+            ("dead", power_cut),
+            ("dead-with-replica", power_cut_with_replica),
         ];
         run_events(rig, rounds, &events)
     })

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
-use stor_api::objects::{Target, TargetState};
+use stor_api::objects::{MemberRole, NodeKind, NodeSpec, Target, TargetState};
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::secrets::Secrets;
 use stor_tests::vm::{self, Kernel, Vm};
@@ -17,8 +17,6 @@ pub(super) const GATEWAYS: [&str; 2] = ["g1", "g2"];
 /// The initiator's VM.
 pub(super) const HOST: &str = "host";
 pub(super) const VOLUME_BYTES: u64 = 128 << 20;
-/// The storage node that has a replica of both volumes.
-pub(super) const COMMON_REPLICA: &str = "s2";
 
 /// Lists what targets have added to a gateway.
 const LIST_TRACES: &str = r"shopt -s nullglob; c=/sys/kernel/config
@@ -62,20 +60,27 @@ pub(super) fn with(
 impl Rig<'_> {
     fn set_up(&mut self) -> anyhow::Result<()> {
         // Write10.Async of libiscsi 1.19 assumes 512-byte sectors. The other volume covers the default size.
-        Volume::create_with(
-            self.cluster,
-            ISCSI.name,
-            VOLUME_BYTES,
-            &["s1", COMMON_REPLICA],
-            |request| {
-                request.sector_size = Some(512);
-            },
-        )?;
-        Volume::create(self.cluster, NVME.name, VOLUME_BYTES, &[COMMON_REPLICA, "s3"])?;
+        Volume::create_with(self.cluster, ISCSI.name, VOLUME_BYTES, &["s1", "s2"], |request| {
+            request.sector_size = Some(512);
+        })?;
+        Volume::create(self.cluster, NVME.name, VOLUME_BYTES, &["s2", "s3"])?;
         let mut host = self.cluster.boot(HOST, Kernel::complete())?;
         initiator::set_up(&mut host, &self.cluster.scratch())?;
         self.vms.insert(HOST.to_owned(), host);
         GATEWAYS.iter().try_for_each(|name| self.boot(name))
+    }
+
+    /// Creates a gateway as a storage node, so that a test can give it a pool.
+    fn register(&self, gateway: &str) -> anyhow::Result<()> {
+        let spec = NodeSpec {
+            name: gateway.to_owned(),
+            address: self.cluster.network()?.address(gateway)?,
+            kind: NodeKind::Storage,
+            properties: BTreeMap::new(),
+            tenant: None,
+        };
+        self.cluster.run(self.cluster.client().create_node(&spec))?;
+        self.cluster.write_token(MemberRole::Node, gateway).map(drop)
     }
 
     pub(super) fn vm(&mut self, name: &str) -> anyhow::Result<&mut Vm> {
@@ -100,6 +105,9 @@ impl Rig<'_> {
         };
         let vm = self.cluster.boot(gateway, kernel)?;
         self.vms.insert(gateway.to_owned(), vm);
+        if self.cluster.run(self.cluster.client().node(gateway)).is_err() {
+            self.register(gateway)?;
+        }
         self.start_agent(gateway)
     }
 
