@@ -97,9 +97,9 @@ class Cluster:
             options += ["--encrypt", "--key-file", key]
         self.ctl("volume", "create", name, str(size), "--replicas", str(replicas), *options)
 
-    def attach(self, name: str, node: str = CLIENT, label: str = "") -> Target:
+    def attach(self, name: str, node: str = CLIENT, label: str = "", force: bool = False) -> Target:
         """Attaches a volume as an NBD export. Its servers are its engine and all daemons."""
-        self.ctl("volume", "attach", name, "--node", node, "--transport", "socket")
+        self.ctl("volume", "attach", name, "--node", node, "--transport", "socket", *["--force"] * force)
         volume = self.volume(name)
         return Target(
             label or f"{self.build.name}, volume {name}",

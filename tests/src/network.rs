@@ -24,7 +24,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::process::geteuid;
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use stor_host::lock;
 
 use crate::leftovers;
@@ -303,6 +303,69 @@ impl Network {
         ip(&format!("netns exec {} tc qdisc {change}", self.name("switch")))
     }
 
+    /// Delays every frame to a machine by 10 ms ± 5 ms and drops 1 % of them, for the rest of the network's life.
+    /// Cuts no longer match the machines if the kernel lacks netem.
+    pub fn impair(&self) -> anyhow::Result<()> {
+        let switch = self.name("switch");
+        for machine in &self.machines {
+            let netem = format!("tc qdisc replace dev p-{machine} root netem delay 10ms 5ms loss 1%");
+            if ip(&format!("netns exec {switch} {netem}")).is_err() {
+                self.insert_wirefilter(machine)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects a machine to the bridge through a second bridge, two taps and a filter process between them.
+    fn insert_wirefilter(&self, machine: &str) -> anyhow::Result<()> {
+        let switch = self.name("switch");
+        ip(&format!(
+            "-n {switch} link add b-{machine} up type bridge forward_delay 0"
+        ))?;
+        for (tap, bridge) in [("in", "br0"), ("out", &format!("b-{machine}"))] {
+            ip(&format!("-n {switch} tuntap add {tap}-{machine} mode tap"))?;
+            ip(&format!(
+                "-n {switch} link set {tap}-{machine} master {bridge} up"
+            ))?;
+        }
+        let filter = format!(
+            "dpipe vde_plug tap://in-{machine} = wirefilter -N -d LR10+5 -l LR1 = vde_plug tap://out-{machine} \
+             </dev/null >/dev/null 2>&1 &"
+        );
+        let started = Command::new("ip")
+            .args(["netns", "exec", &switch, "sh", "-c", &filter])
+            .status()?;
+        ensure!(started.success(), "cannot start wirefilter: {started}");
+        crate::wait::until(crate::wait::LONG, "wirefilter has opened its taps", || {
+            let links = ip_output(&format!("-n {switch} -oneline link show"))?;
+            let is_open = |tap: &str| {
+                let name = format!("{tap}-{machine}:");
+                links
+                    .lines()
+                    .any(|line| line.contains(&name) && line.contains("LOWER_UP"))
+            };
+            Ok(is_open("in") && is_open("out"))
+        })?;
+        ip(&format!("-n {switch} link set p-{machine} master b-{machine}"))
+    }
+
+    /// Returns the number of TCP segments that a machine has sent, and how many of them were retransmissions.
+    pub fn tcp_segments(&self, machine: &str) -> anyhow::Result<(u64, u64)> {
+        let table = ip_output(&format!("netns exec {} cat /proc/net/snmp", self.name(machine)))?;
+        let rows: Vec<_> = table.lines().filter(|line| line.starts_with("Tcp:")).collect();
+        let [names, values] = rows[..] else {
+            bail!("no TCP counters in {table}");
+        };
+        let counter = |wanted: &str| {
+            let found = names
+                .split(' ')
+                .zip(values.split(' '))
+                .find(|(name, _)| *name == wanted);
+            anyhow::Ok(found.with_context(|| format!("no counter {wanted}"))?.1.parse()?)
+        };
+        Ok((counter("OutSegs")?, counter("RetransSegs")?))
+    }
+
     /// Replaces the whole filter in one transaction, so that it is never partially applied.
     fn apply(&self, all: &[(u32, Vec<Cut>)]) -> anyhow::Result<()> {
         let mut text = String::from(
@@ -355,15 +418,27 @@ pub fn sweep() {
 fn remove(prefix: &str) {
     for entry in fs::read_dir(NETNS_DIR).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(prefix)
-            && let Err(error) = ip(&format!("netns del {name}"))
-        {
+        if !name.starts_with(prefix) {
+            continue;
+        }
+        // A filter process would keep the bridge alive.
+        if name.ends_with("-switch") {
+            let pids = ip_output(&format!("netns pids {name}")).unwrap_or_default();
+            for pid in pids.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
+                _ = kill_process(pid, Signal::KILL);
+            }
+        }
+        if let Err(error) = ip(&format!("netns del {name}")) {
             eprintln!("cannot remove network namespace {name}: {error:#}");
         }
     }
 }
 
 fn ip(args: &str) -> anyhow::Result<()> {
+    ip_output(args).map(drop)
+}
+
+fn ip_output(args: &str) -> anyhow::Result<String> {
     let output = Command::new("ip")
         .args(args.split(' '))
         .stdin(Stdio::null())
@@ -372,7 +447,7 @@ fn ip(args: &str) -> anyhow::Result<()> {
     if !output.status.success() {
         bail!("ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
-    Ok(())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 #[cfg(test)]

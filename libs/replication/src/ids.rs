@@ -149,6 +149,12 @@ impl Milestone {
         self.0 == 0
     }
 
+    /// Returns the milestone before this one, which is the lowest that another in-sync replica can have.
+    #[must_use]
+    pub fn previous(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
     /// Returns whether this milestone is below `required`. Returns false for zero: a replica that never
     /// stored a milestone is trusted.
     pub fn is_older_than(self, required: Self) -> bool {

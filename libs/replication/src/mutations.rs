@@ -135,6 +135,7 @@ mod list {
         LeaseForgotten "R4" "a restarted replica assumes that it had granted no lease";
         OlderEpochServed "R5" "a replica accepts an engine of an older epoch";
         NoGrace "R5" "after an unclean shutdown, offline replicas are removed after half a second";
+        AnyPromiseEndsGrace "R5" "the promise of a replica that lost its write cache ends the wait for the others";
         LeaseNotChecked "R6" "a read completes without valid leases";
         LeaseOfOne "R6" "the lease of one replica is enough for a read";
         LeaseFromAck "R6" "a lease starts at the response instead of the request";
@@ -221,6 +222,12 @@ mod list {
         MinimumIgnored "R16" "neither the engine nor the catalogue enforces the minimum in-sync count";
         MergeUnlocked "R17" "a partial write releases its lock between its read and its write";
         MergeUnrepaired "R17" "a partial write reads a divergent sector from any in-sync replica";
+        NoResyncAtStart "R18" "a starting engine waits for a replica that it could replace";
+        AnyOriginal "R18" "a starting engine resyncs from a replica that lost its write cache";
+        CopyOfOriginalCleaned "R18" "a region that is dirty on the original is declared clean on its copy";
+        TargetCleanedAtStart "R18" "a starting engine clears a dirty bit that its resync target had before";
+        ResyncOutlivesStart "R18" "the resync of a starting engine continues during the repair";
+        JoinerNotReopened "R18" "the dirty map of a replica that joins a starting engine is not read";
         SnapshotWithoutBarrier "S1" "new writes start while a snapshot is being created";
         SnapshotUndrained "S1" "a snapshot does not wait for writes in flight";
         SnapshotUnflushed "S1" "a snapshot is created without a flush";

@@ -402,6 +402,13 @@ impl VolumeRow {
         members.map(|member| member.milestone).max().unwrap_or_default()
     }
 
+    /// Returns whether an engine could reach the minimum in-sync count with only the `usable` replicas. It needs
+    /// one that is in sync, and resyncs the others (R18).
+    pub fn can_start_with(&self, usable: impl Fn(ReplicaId) -> bool) -> bool {
+        self.in_sync().any(&usable)
+            && self.replicas.keys().filter(|id| usable(**id)).count() >= self.effective_min_in_sync()
+    }
+
     /// Returns the effective minimum size of the in-sync set: `min_in_sync`, clamped between one and the
     /// number of replicas.
     pub fn effective_min_in_sync(&self) -> usize {

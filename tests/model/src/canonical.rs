@@ -163,7 +163,13 @@ impl Engine {
         out.put(self.flush.covers << 2 | flags([self.flush.in_flight, self.flush.touched]));
         let sync = &self.sync;
         out.put(renamed_index(sync.target, order) << 4 | sync.stage as u8);
-        out.put(flags([sync.needs_copy, sync.copied, sync.flushing, sync.touched]));
+        out.put(flags([
+            sync.needs_copy,
+            sync.copied,
+            sync.flushing,
+            sync.touched,
+            sync.stays_dirty,
+        ]));
         out.put(sync.ops_to_drain << 4 | renamed(sync.clear, order));
     }
 }

@@ -292,6 +292,9 @@ pub(crate) fn store_view(
 }
 
 pub(crate) fn activate(model: &Protocol, state: &mut State, engine: usize, source: u8) {
+    if model.is_enabled(Rule::OriginalEnds) {
+        resync::abort_at_start(model, state, engine);
+    }
     let engine_state = &mut state.engines[engine];
     if source != NO_REPLICA {
         let is_intact = engine_state.loss[usize::from(source)] == 0;
@@ -398,6 +401,8 @@ pub(crate) fn link_down(model: &Protocol, state: &mut State, engine: usize, repl
         {
             stop_awaiting(engine_state, replica);
         }
+    } else {
+        resync::abort_at_start(model, state, engine);
     }
     settle(model, state, engine);
 }

@@ -68,12 +68,16 @@ fn may_remove(model: &Protocol, state: &State, engine: usize, replicas: u8) -> b
 /// Whether one of the remaining replicas is connected and has lost no writes. If all of them have lost
 /// writes, the replica to be removed holds the only copy of some data. The engine then waits for it for up to
 /// 30 s. That time may already have passed, unless the scope says that the replica always returns in time
-/// (R8).
+/// (R5, R8). With an intact replica, the removal is allowed at any time.
 fn has_intact_replica(model: &Protocol, state: &State, engine: usize, remaining: u8) -> bool {
     let is_intact = |replica: usize| state.engines[engine].loss[replica] == 0;
     let waits = model.scope.returns_in_time || each(remaining).any(is_intact);
-    !model.is_enabled(Rule::LastIntact)
-        || !waits
+    let is_starting = state.engines[engine].phase == Phase::Starting;
+    !model.is_enabled(if is_starting {
+        Rule::StartWait
+    } else {
+        Rule::LastIntact
+    }) || !waits
         || each(open_replicas(state, engine, remaining)).any(is_intact)
 }
 
@@ -153,6 +157,11 @@ fn adopt(model: &Protocol, state: &mut State, engine: usize, isr: u8, since: [u8
         engine_state.flush.touched = engine_state.flush.in_flight;
         engine_state.tracked |= dirty;
         engine_state.sync = Resync::default();
+        // A starting engine opens it again, as an in-sync replica.
+        if engine_state.phase == Phase::Starting && is_open(state, engine, replica) {
+            end_session(&mut state.replicas[replica]);
+            link_down(model, state, engine, replica);
+        }
     }
     settle(model, state, engine);
 }

@@ -187,6 +187,15 @@ impl Protocol {
         state.ghost.next = 1;
         state.ghost.client = 1;
         state.ghost.budgets = self.scope.budgets;
+        if self.scope.starts_degraded {
+            let last = self.scope.replicas - 1;
+            replica::end_session(&mut state.replicas[last]);
+            membership::remove(self, &mut state, 0, bit(last));
+            membership::learn(self, &mut state, 0);
+            for replica in 0..last {
+                engine::deliver_view(self, &mut state, 0, replica);
+            }
+        }
         state
     }
 }

@@ -1,9 +1,10 @@
-//! Step-by-step model of the resync of a replica that has missed writes (R3, R9 to R13).
+//! Step-by-step model of the resync of a replica that has missed writes (R3, R9 to R13, R18).
 
 use crate::catalogue::decide;
-use crate::engine::{joining, store_view};
+use crate::engine::{joining, link_down, store_view};
 use crate::io::{begin as begin_op, may_lock};
 use crate::protocol::{Protocol, Step, is_open, open_replicas};
+use crate::replica::end_session;
 use crate::rules::Rule;
 use crate::state::{
     Engine, NO_REPLICA, Op, OpKind, Phase, Proposal, ProposalStage, Resync, Stage, State, bit, each,
@@ -11,10 +12,12 @@ use crate::state::{
 
 pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
     let engine_state = &state.engines[engine];
-    if engine_state.phase != Phase::Active || engine_state.divergent {
+    let sources = open_replicas(state, engine, engine_state.isr);
+    if !(engine_state.phase == Phase::Active && !engine_state.divergent
+        || has_original(model, engine_state, sources))
+    {
         return;
     }
-    let sources = open_replicas(state, engine, engine_state.isr);
     if engine_state.sync.target == NO_REPLICA {
         if engine_state.proposal.stage == ProposalStage::None && sources != 0 {
             for target in
@@ -32,6 +35,17 @@ pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut 
     if is_open(state, engine, target) {
         next_steps(model, state, engine, sources, steps);
     }
+}
+
+/// Whether a starting engine may resync, because only one in-sync replica has promised and the minimum is higher
+/// (R18).
+fn has_original(model: &Protocol, engine_state: &Engine, sources: u8) -> bool {
+    let is_intact =
+        |replica: usize| engine_state.loss[replica] == 0 || !model.is_enabled(Rule::OriginalIntact);
+    engine_state.phase == Phase::Starting
+        && model.scope.minimum > 1
+        && sources.is_power_of_two()
+        && each(sources).all(is_intact)
 }
 
 fn next_steps(model: &Protocol, state: &State, engine: usize, sources: u8, steps: &mut Vec<Step>) {
@@ -103,7 +117,12 @@ fn arrived(engine_state: &Engine, replica: usize) -> bool {
 
 pub(crate) fn begin(model: &Protocol, state: &mut State, engine: usize, target: usize) {
     let dirty = state.replicas[target].dirty;
+    let original = open_replicas(state, engine, state.engines[engine].isr);
+    let was_dirty = dirty && model.is_enabled(Rule::TargetDirty)
+        || each(original).any(|replica| state.replicas[replica].dirty)
+            && model.is_enabled(Rule::OriginalDirty);
     state.engines[engine].sync = Resync {
+        stays_dirty: was_dirty && state.engines[engine].phase == Phase::Starting,
         target: u8::try_from(target).unwrap_or(NO_REPLICA),
         needs_copy: dirty && model.is_enabled(Rule::OwnMap),
         ..Resync::default()
@@ -196,7 +215,7 @@ pub(crate) fn flushed(model: &Protocol, state: &mut State, engine: usize) {
         engine_state.sync.clear = members;
         // While an in-sync replica lacks a write, the region stays dirty on every replica that has the write.
         let stalled = engine_state.ops.iter().any(|op| op.kind == OpKind::Write);
-        if !stalled || !model.is_enabled(Rule::PassDirty) {
+        if (!stalled || !model.is_enabled(Rule::PassDirty)) && !engine_state.sync.stays_dirty {
             engine_state.clean |= 1 << engine_state.sync.target;
         }
     }
@@ -258,6 +277,18 @@ pub(crate) fn propose(model: &Protocol, state: &mut State, engine: usize) {
     };
     if model.is_enabled(Rule::UnknownWaits) {
         decide(model, state, engine);
+    }
+}
+
+/// Aborts the resync of a starting engine, and closes the connection to its target (R18).
+pub(crate) fn abort_at_start(model: &Protocol, state: &mut State, engine: usize) {
+    let Engine { phase, sync, .. } = state.engines[engine];
+    if phase == Phase::Starting && sync.target != NO_REPLICA {
+        let target = usize::from(sync.target);
+        if is_open(state, engine, target) {
+            end_session(&mut state.replicas[target]);
+        }
+        link_down(model, state, engine, target);
     }
 }
 

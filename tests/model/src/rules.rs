@@ -30,6 +30,8 @@ pub enum Rule {
     Fence,
     /// A new engine removes replicas only after all older leases have expired.
     Grace,
+    /// A new engine waits for absent replicas until an intact one has promised.
+    StartWait,
     /// A read completes only while the engine holds the leases of all in-sync replicas.
     Leases,
     /// The dirty bit is durable before the write.
@@ -102,6 +104,14 @@ pub enum Rule {
     FailureFinal,
     /// The in-sync set does not shrink below the minimum.
     Minimum,
+    /// A starting engine resyncs only from an intact replica.
+    OriginalIntact,
+    /// A region that is dirty on that replica stays dirty on its copy.
+    OriginalDirty,
+    /// So does a region that was dirty on the target.
+    TargetDirty,
+    /// The resync of a starting engine ends when the engine starts serving.
+    OriginalEnds,
     /// An engine stops if a replica has a newer membership version than the catalogue.
     StaleCatalogue,
     /// No write starts while a snapshot is being created.
@@ -154,6 +164,7 @@ impl Rule {
         Self::Reopen,
         Self::Fence,
         Self::Grace,
+        Self::StartWait,
         Self::Leases,
         Self::DirtyFirst,
         Self::DirtyCopies,
@@ -190,6 +201,10 @@ impl Rule {
         Self::Identity,
         Self::FailureFinal,
         Self::Minimum,
+        Self::OriginalIntact,
+        Self::OriginalDirty,
+        Self::TargetDirty,
+        Self::OriginalEnds,
         Self::StaleCatalogue,
         Self::SnapBarrier,
         Self::SnapDrain,
@@ -281,6 +296,12 @@ impl Rule {
                 "R5",
                 "a new engine removes replicas only after all older leases have expired",
                 "restart",
+                "",
+            ),
+            Self::StartWait => (
+                "R5",
+                "a new engine waits for absent replicas until an intact one has promised",
+                "last-intact",
                 "",
             ),
             Self::Leases => (
@@ -476,6 +497,30 @@ impl Rule {
                 "R16",
                 "the in-sync set does not shrink below the minimum",
                 "minimum",
+                "",
+            ),
+            Self::OriginalIntact => (
+                "R18",
+                "a starting engine resyncs only from a replica that lost no writes",
+                "replace-power",
+                "",
+            ),
+            Self::OriginalDirty => (
+                "R18",
+                "a region that is dirty on the original stays dirty on its copy",
+                "replace",
+                "",
+            ),
+            Self::TargetDirty => (
+                "R18",
+                "a starting engine clears no dirty bit that its resync target had before",
+                "replace",
+                "",
+            ),
+            Self::OriginalEnds => (
+                "R18",
+                "the resync of a starting engine is aborted when the engine starts serving",
+                "replace",
                 "",
             ),
             Self::StaleCatalogue => (

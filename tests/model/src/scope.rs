@@ -9,8 +9,10 @@ pub struct Scope {
     pub name: &'static str,
     /// A summary of the events that the configuration allows.
     pub description: &'static str,
-    /// Number of replicas. All are in sync initially.
+    /// Number of replicas.
     pub replicas: usize,
+    /// Whether the last replica has just been removed. Otherwise all are in sync initially.
+    pub starts_degraded: bool,
     /// Maximum number of engines. The first one is serving initially.
     pub epochs: usize,
     /// Maximum number of client writes.
@@ -39,6 +41,7 @@ impl Scope {
         name: "",
         description: "",
         replicas: 2,
+        starts_degraded: false,
         epochs: 2,
         writes: 2,
         configs: 2,
@@ -157,6 +160,31 @@ impl Scope {
             configs: 4,
             writes: 1,
             budgets: [0, 2, 0, 0, 0, 0, 0, 1],
+            ..Self::BASE
+        },
+        Self {
+            name: "replace",
+            description: "three replicas, one out of sync and two required; two engines, a broken connection",
+            replicas: 3,
+            starts_degraded: true,
+            zombies: false,
+            minimum: 2,
+            configs: 4,
+            writes: 1,
+            budgets: [0, 1, 0, 0, 0, 0, 0, 0],
+            ..Self::BASE
+        },
+        Self {
+            name: "replace-power",
+            description: "the same with a power loss instead; the intact replica returns within 30 s",
+            replicas: 3,
+            starts_degraded: true,
+            zombies: false,
+            minimum: 2,
+            configs: 4,
+            writes: 1,
+            returns_in_time: true,
+            budgets: [1, 0, 0, 0, 0, 0, 0, 0],
             ..Self::BASE
         },
         Self {

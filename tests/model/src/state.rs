@@ -207,6 +207,8 @@ pub struct Resync {
     pub flushing: bool,
     /// Whether a client wrote the block after it was copied.
     pub touched: bool,
+    /// Whether the target keeps its dirty bit, because the engine is starting (R18).
+    pub stays_dirty: bool,
     /// The requests that the target must complete before it is flushed, as a bit mask.
     pub ops_to_drain: u8,
     /// The in-sync replicas with a pending request to clear their out-of-sync map for the target.
@@ -222,6 +224,7 @@ impl Default for Resync {
             copied: false,
             flushing: false,
             touched: false,
+            stays_dirty: false,
             ops_to_drain: 0,
             clear: 0,
         }

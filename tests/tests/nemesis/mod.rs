@@ -5,6 +5,7 @@
 
 #![allow(clippy::print_stdout)]
 
+mod lossy;
 mod split;
 
 use std::time::{Duration, Instant};

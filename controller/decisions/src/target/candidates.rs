@@ -6,6 +6,7 @@ use stor_catalogue::node::{Node, NodeKind};
 use stor_proto::Features;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::Milestone;
+use stor_replication::volume_row::SyncState;
 
 use super::{Facts, reported};
 use crate::observed::failures::is_unusable;
@@ -102,7 +103,7 @@ impl<'a> Facts<'a> {
             (
                 node.evacuation.is_some(),
                 spec.nodes.iter().position(|listed| *listed == node.name),
-                // If a replica dies with the gateway, the next engine waits 30 s for it (rule R5).
+                // If a replica dies with the gateway, the next engine must first remove it (rule R5).
                 self.volume
                     .row
                     .replicas
@@ -145,21 +146,24 @@ impl<'a> Facts<'a> {
         if volume.unverified || observed.ahead_of(row).is_some() {
             return Some("the catalogue may be older than the volume's data".into());
         }
-        let ready = row.in_sync().filter(|id| {
+        let is_usable = |id| {
             let report = row
                 .replicas
-                .get(id)
-                .and_then(|member| observed.replica(&member.node, row.volume, *id));
-            report.is_some_and(|report| {
+                .get(&id)
+                .and_then(|member| Some((observed.replica(&member.node, row.volume, id)?, member)));
+            // An out-of-sync replica is behind in any case, and is resynced.
+            report.is_some_and(|(report, member)| {
                 report.state() == ReplicaState::Ready
-                    && !Milestone(report.milestone).is_older_than(row.milestone())
-            }) && !is_unusable(volume, *id, observed)
-        });
-        let (ready, needed) = (ready.count(), row.effective_min_in_sync());
-        if ready < needed {
+                    && (member.state != SyncState::InSync
+                        || !Milestone(report.milestone).is_older_than(row.milestone()))
+            }) && !is_unusable(volume, id, observed)
+        };
+        if !row.can_start_with(is_usable) {
             return Some(format!(
-                "volume {} has {ready} usable in-sync replicas and needs {needed}",
-                volume.name
+                "volume {} has {} usable in-sync replicas and needs {}",
+                volume.name,
+                row.in_sync().filter(|id| is_usable(*id)).count(),
+                row.effective_min_in_sync()
             ));
         }
         self.candidates().is_empty().then(|| self.obstacles())

@@ -119,12 +119,15 @@ impl Scene {
                 }],
                 addresses: vec!["192.0.2.1/24".into()],
             }),
-            replicas: vec![ReplicaStatus {
-                volume_id: volume_id.clone(),
-                state: ReplicaState::Ready.into(),
-                engine_activity: self.activity.into(),
-                ..ReplicaStatus::default()
-            }],
+            replicas: [0, 1]
+                .map(|replica| ReplicaStatus {
+                    volume_id: volume_id.clone(),
+                    replica,
+                    state: ReplicaState::Ready.into(),
+                    engine_activity: self.activity.into(),
+                    ..ReplicaStatus::default()
+                })
+                .into(),
             engines: vec![EngineStatus {
                 volume_id,
                 epoch: self.volume.row.view.epoch.0,
@@ -360,4 +363,16 @@ fn creation_and_deletion_always_end() {
         scene.target.phase = phase;
         assert_eq!(scene.run(99), expected);
     }
+}
+
+#[test]
+fn out_of_sync_replica_counts_for_a_failover_beside_one_in_sync() {
+    let mut scene = Scene::dead();
+    scene.volume.row.min_in_sync = 2;
+    let can_start = |scene: &Scene| scene.facts(&scene.observations()).outage().is_none();
+    assert!(!can_start(&scene));
+    scene.nodes.push(node("s2"));
+    assert!(can_start(&scene));
+    (scene.volume.row.min_in_sync, scene.offline) = (1, vec!["s1", "s3"]);
+    assert!(!can_start(&scene));
 }

@@ -47,6 +47,8 @@ pub(crate) fn first_failing_seed(
 pub(crate) fn seeds_for(mutation: Mutation, count: u64) -> impl Iterator<Item = u64> {
     let features = match mutation.rule() {
         "R17" => simulation::WITH_UNALIGNED,
+        "R5" if mutation == Mutation::AnyPromiseEndsGrace => simulation::WITH_TAKEOVERS,
+        "R18" => simulation::WITH_TAKEOVERS,
         "G6" => simulation::WITH_SLOW_DISK,
         rule if rule.starts_with('K') => simulation::WITH_CHECKSUMS,
         _ => 0,

@@ -72,10 +72,9 @@ pub use timeouts::Timeouts;
 /// An in-sync replica is removed after being disconnected for this long. A satellite restart takes less. A
 /// writer notices a stall of half a second but does not time out.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
-/// How long a new engine waits for unreachable in-sync replicas after an unclean shutdown (R5).
+/// How long a new engine waits for unreachable in-sync replicas after an unclean shutdown, unless an authoritative
+/// one has promised (R5).
 pub const START_GRACE: Duration = Duration::from_secs(30);
-// A replica that is removed without being reached may have just granted a lease, which must have expired.
-const _: () = assert!(START_GRACE.as_millis() > crate::time::LEASE.as_millis());
 /// The default of [`Timeouts::request`].
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 /// The timeout of a connection attempt, and the minimum of [`Timeouts::connection`].
@@ -391,6 +390,10 @@ const FIRST_PART_IO: u64 = 1 << 62;
 pub const FIRST_INTERNAL_IO: u64 = 1 << 63;
 
 impl<P: Payload> Engine<P> {
+    pub(super) fn is_starting(&self) -> bool {
+        matches!(self.phase, Phase::Starting { .. })
+    }
+
     pub(super) fn phase_serves(&self) -> bool {
         matches!(self.phase, Phase::Active | Phase::Stopping { .. })
     }

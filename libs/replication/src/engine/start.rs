@@ -95,10 +95,8 @@ impl<P: Payload> Engine<P> {
 
     /// Starts serving once every in-sync replica has promised and its dirty map is known (R5, R8).
     pub(super) fn start_when_ready(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        let Phase::Starting { .. } = self.phase else {
-            return;
-        };
-        if self.proposal.is_some()
+        if !self.is_starting()
+            || self.proposal.is_some()
             || self.in_sync_peers().next().is_none()
             || !self.in_sync_peers().all(|(_, p)| p.is_ready())
         {
@@ -106,6 +104,10 @@ impl<P: Payload> Engine<P> {
         }
         if self.reject_rolled_back(now, out) {
             return;
+        }
+        // The repair may choose another source than the original of that resync, and does not write to its target.
+        if !mutation!(ResyncOutlivesStart) {
+            self.abort_resync_at_start(now, out);
         }
         self.milestones.last = self.highest_milestone();
         let mut dirty = Bitmap::new(self.regions());

@@ -15,9 +15,9 @@ impl<P: Payload> Engine<P> {
             Phase::Starting { .. } | Phase::Active => {
                 self.phase = match self.phase {
                     // Nothing was written in this epoch, so the shutdown is as clean as that of the previous
-                    // engine.
+                    // engine, unless a replica joins with dirty regions (R18).
                     Phase::Starting { .. } => Phase::Stopped {
-                        clean: self.row.clean_before,
+                        clean: self.row.clean_before && self.tracker.is_empty() && self.joining().is_none(),
                     },
                     _ => Phase::Stopping {
                         since: now,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::peer::{Link, Peer};
-use super::{Engine, Phase, START_GRACE};
+use super::{Engine, START_GRACE};
 use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::time::Time;
@@ -13,9 +13,9 @@ impl<P: Payload> Engine<P> {
     /// Describes which replicas the engine waits for before it can serve, and for how long at most. Returns
     /// `None` after startup, and when it waits for no replica.
     pub fn wait_reason(&self, now: Time) -> Option<String> {
-        let Phase::Starting { .. } = self.phase else {
+        if !self.is_starting() {
             return None;
-        };
+        }
         let offline: Vec<(ReplicaId, &Peer<P>)> = self
             .in_sync_peers()
             .filter(|(_, peer)| matches!(peer.link, Link::Down { .. } | Link::Connecting { .. }))
@@ -48,6 +48,12 @@ impl<P: Payload> Engine<P> {
         let nodes = self.nodes(offline.iter().map(|(replica, _)| *replica));
         let (members, required) = (self.in_sync_peers().count(), self.row.effective_min_in_sync());
         let reachable = members - offline.len();
+        if let Some((target, _)) = self.resync_at_start() {
+            let target = self.nodes(std::iter::once(target));
+            return format!(
+                "for {nodes}: in sync but unreachable; the replica on {target} is resynced to replace it"
+            );
+        }
         if members == 1 {
             return format!("for {nodes}: the only in-sync replica is unreachable");
         }
@@ -67,11 +73,12 @@ impl<P: Payload> Engine<P> {
             .min()
             .unwrap_or_default();
         // The last authoritative replica for divergent blocks gets a second grace period.
-        let elapsed = self
-            .removal_deferred_since
-            .map_or(since_down, |since| now.since(since));
+        let left = match self.removal_deferred_since {
+            Some(since) => START_GRACE.saturating_sub(now.since(since)),
+            None => self.grace().saturating_sub(since_down),
+        };
         // Round up, so that the message does not show 0 s while time remains.
-        let seconds = START_GRACE.saturating_sub(elapsed).as_millis().div_ceil(1000);
+        let seconds = left.as_millis().div_ceil(1000);
         format!("up to {seconds} s for {nodes}: in sync but unreachable after an unclean shutdown")
     }
 

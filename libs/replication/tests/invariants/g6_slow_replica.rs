@@ -191,11 +191,11 @@ fn needed_replica_stays_and_is_read_last() {
 }
 
 #[test]
-fn exclusion_leaves_the_minimum_on_other_nodes() {
-    for (local, min_in_sync, expected) in [(A, 2, &[A, B, C][..]), (A, 1, &[A, B]), (C, 2, &[A, B])] {
-        let mut load = Load::on(Some(local), &[A, B, C], min_in_sync, [0, 0, 200, 0]);
+fn three_machines_shed_a_slow_replica_wherever_the_engine_runs() {
+    for local in [A, C] {
+        let mut load = Load::on(Some(local), &[A, B, C], 2, [0, 0, 200, 0]);
         load.run(60);
-        assert_eq!((load.slow(), &load.in_sync()[..]), (vec![C], expected));
+        assert_eq!((load.slow(), load.in_sync()), (vec![C], vec![A, B]));
     }
 }
 

@@ -36,6 +36,7 @@ mod r14_identity;
 mod r15_failure_is_final;
 mod r16_min_in_sync;
 mod r17_read_modify_write;
+mod r18_resync_at_start;
 mod r1_all_members_ack;
 mod r2_remove_before_ack;
 mod r3_joint_ack;

@@ -188,6 +188,7 @@ fn wrong_replica_at_the_address_is_treated_as_unreachable() {
     let mut unclean = row(&[A, B], &[], 1);
     unclean.clean_before = false;
     let mut rig = Rig::new(unclean, false, None);
+    rig.info.get_mut(&A).unwrap().loss = super::bench::lost(3);
     rig.step(stor_replication::engine::Event::Tick);
     let to_b = |sent: &Sent| sent.replica == B && sent.header.kind == Kind::Open;
     let mut attempts = 0;

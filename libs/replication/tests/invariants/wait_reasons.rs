@@ -2,7 +2,7 @@
 
 use stor_replication::engine::State;
 
-use super::bench::{A, B, C, Rig, block, row};
+use super::bench::{A, B, C, Rig, block, lost, row};
 
 fn wait_reason(rig: &Rig) -> String {
     rig.engine.wait_reason(rig.now).unwrap_or_default()
@@ -14,6 +14,7 @@ fn unclean_start_reports_offline_replica_and_remaining_time() {
     row.clean_before = false;
     let node = row.replicas[&B].node.clone();
     let mut rig = Rig::new(row, false, None);
+    rig.info.get_mut(&A).unwrap().loss = lost(3);
     rig.offline.push(B);
     rig.run(6000);
     assert_eq!(

@@ -123,7 +123,9 @@ impl World {
             | Change::RequestRemoval { .. }
             | Change::Grow { .. } => {}
         }
-        if let Change::Add { member, .. } = change {
+        if let Change::Add { member, expect, .. } = change {
+            let is_starting = |process: &EngineProcess| process.epoch == expect.epoch && !process.served;
+            self.joined_at_start += u64::from(self.engines.values().any(is_starting));
             let node = self.node_of(*member);
             // The resync has restored writes that were lost before the replica's last flush. If it lost
             // writes after that flush and before the addition was committed, it joins without them.

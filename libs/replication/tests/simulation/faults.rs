@@ -47,6 +47,8 @@ pub(crate) enum Fault {
     CorruptMetadata,
     /// A disk is backed up. Later, the backup replaces the disk while its replica is out of sync.
     RestoreBackup,
+    /// All machines but one lose power. They return while the satellite of that one is still paused.
+    PowerLossButOne,
 }
 
 const ALL: [Fault; 25] = [
@@ -305,6 +307,7 @@ impl World {
             }
             Fault::CorruptMetadata => self.corrupt_metadata(node),
             Fault::RestoreBackup => self.back_up_or_restore(node),
+            Fault::PowerLossButOne => self.cut_power_except(node),
         }
     }
 

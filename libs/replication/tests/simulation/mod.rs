@@ -9,7 +9,7 @@
 //! third of the seeds create snapshots. Adding 2^40 to a seed gives the same world with snapshots. Adding
 //! 2^41 gives it with unaligned requests, and every run repeats a fifth of its seeds in that way. Adding 2^42 gives
 //! it with checksums and damage, and every run repeats half of its seeds in that way. Adding 2^43 gives it with a
-//! slow disk, for a twentieth of the seeds.
+//! slow disk, for a twentieth of the seeds. Adding 2^44 gives it with takeovers at the minimum in-sync count.
 //!
 //! `STOR_SIM_SEEDS=n` runs n seeds starting at `STOR_SIM_FIRST` (default: 2000 seeds starting at 1, in four
 //! tests). The tests in `quick` run the first 300 of them. `night` runs many seeds and collects the failures.
@@ -46,6 +46,7 @@ mod slow_disks;
 mod snapshot_rebuilds;
 mod snapshots;
 mod sweep;
+mod takeovers;
 mod targeted_faults;
 mod trace;
 mod unaligned;
@@ -57,7 +58,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
 use world::{SECOND, World};
-pub(crate) use world::{WITH_CHECKSUMS, WITH_SLOW_DISK, WITH_UNALIGNED};
+pub(crate) use world::{WITH_CHECKSUMS, WITH_SLOW_DISK, WITH_TAKEOVERS, WITH_UNALIGNED};
 
 /// Maximum number of trace lines that are kept.
 pub(crate) const MAX_TRACE_LINES: usize = 200_000;
@@ -91,6 +92,7 @@ pub(crate) struct Outcome {
     pub(crate) healed: u64,
     /// A slow replica was excluded.
     pub(crate) excluded: bool,
+    pub(crate) joined_at_start: u64,
     pub(crate) log: Vec<String>,
 }
 
@@ -118,6 +120,7 @@ pub(crate) fn run_world(mut world: World) -> Outcome {
         rollbacks: world.rollbacks.count,
         healed: world.checksums.repaired,
         excluded: world.slow_disk.was_excluded,
+        joined_at_start: world.joined_at_start,
         log: world.log.into_iter().flatten().collect(),
     }
 }
@@ -300,6 +303,7 @@ struct Totals {
     rollbacks: AtomicU64,
     healed: AtomicU64,
     excluded: AtomicU64,
+    joined_at_start: AtomicU64,
     failed: Mutex<Vec<(u64, String)>>,
 }
 
@@ -321,6 +325,8 @@ impl Totals {
         self.repaired.fetch_add(outcome.scrubs.1, Ordering::Relaxed);
         self.excluded
             .fetch_add(outcome.excluded.into(), Ordering::Relaxed);
+        self.joined_at_start
+            .fetch_add(outcome.joined_at_start, Ordering::Relaxed);
         self.healed.fetch_add(outcome.healed, Ordering::Relaxed);
         self.rollbacks.fetch_add(outcome.rollbacks, Ordering::Relaxed);
         if let Some(violation) = outcome.violation {
@@ -349,7 +355,8 @@ impl Totals {
         let healed = self.healed.into_inner();
         println!("{rollbacks} disks rolled back, {healed} checksum errors repaired");
         let excluded = self.excluded.into_inner();
-        println!("{excluded} slow replicas excluded");
+        let joined = self.joined_at_start.into_inner();
+        println!("{excluded} slow replicas excluded, {joined} replicas added by starting engines");
         let failed = self.failed.into_inner().unwrap();
         if let Some((seed, violation)) = failed.iter().min() {
             let log = run(*seed, true).log;
@@ -376,6 +383,10 @@ impl Totals {
         assert!(rebuilt > seeds / 10, "too few snapshot replicas were rebuilt");
         assert!(rollbacks > seeds / 10, "too few disks were rolled back");
         assert!(excluded >= seeds / 500, "too few slow replicas were excluded");
+        assert!(
+            joined >= seeds / 200,
+            "too few replicas were added by starting engines"
+        );
         let with_checksums = self.with_checksums.into_inner();
         assert!(healed > with_checksums, "too few checksum errors were repaired");
         assert!(repaired > seeds - with_checksums, "too few extents were repaired");
@@ -396,6 +407,8 @@ fn seeds_from(first: u64, count: u64) -> Vec<u64> {
         (WITH_CHECKSUMS, 2),
         (WITH_CHECKSUMS | WITH_UNALIGNED, 2 * UNALIGNED_SHARE),
         (WITH_SLOW_DISK, 20),
+        (WITH_TAKEOVERS, 10),
+        (WITH_TAKEOVERS | WITH_CHECKSUMS, 20),
     ];
     let shares = shares.into_iter().filter(|(bits, _)| first & bits == 0);
     shares

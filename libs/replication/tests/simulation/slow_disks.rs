@@ -63,7 +63,7 @@ impl World {
 }
 
 /// Runs a volume with three replicas until the one on node 0 has been excluded.
-fn excluded(seed: u64) -> World {
+pub(super) fn excluded(seed: u64) -> World {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::without_faults(&mut rng);
     (
@@ -73,8 +73,8 @@ fn excluded(seed: u64) -> World {
         plan.latency_spikes,
     ) = (3, 2, false, false);
     let mut world = World::with(rng, plan, false);
-    // On the slow node or a diskless one: an engine beside a fast replica needs the slow one for a failover.
-    world.attach_on(if seed < 3 { 0 } else { 3 }, true);
+    // On the slow node, beside a fast replica, or on a diskless node.
+    world.attach_on([0, 1, 3][seed as usize % 3], true);
     world.slow_disk = SlowDisk {
         latency: 200 * MS,
         until: u64::MAX,

@@ -182,7 +182,7 @@ impl Plan {
     }
 
     /// Spreads writes over the whole volume, so that few blocks are written twice.
-    fn spread_writes(&mut self, rng: &mut Rng) {
+    pub(crate) fn spread_writes(&mut self, rng: &mut Rng) {
         self.hot = (0..60)
             .map(|_| rng.below(super::world::SIZE / super::disk::BLOCK - 8))
             .collect();

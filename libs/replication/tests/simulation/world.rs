@@ -45,6 +45,8 @@ pub(crate) const WITH_UNALIGNED: u64 = 1 << 41;
 pub(crate) const WITH_CHECKSUMS: u64 = 1 << 42;
 /// Seed bit that makes one disk slow.
 pub(crate) const WITH_SLOW_DISK: u64 = 1 << 43;
+/// Seed bit for three replicas, and engines that die with one of them.
+pub(crate) const WITH_TAKEOVERS: u64 = 1 << 44;
 /// Step limit of a run. It is far above what any seed needs, so reaching it indicates a livelock.
 const MAX_STEPS: u64 = 30_000_000;
 
@@ -311,6 +313,8 @@ pub(crate) struct World {
     pub(crate) violation: Option<String>,
     pub(crate) log: Option<VecDeque<String>>,
     pub(crate) completed: u64,
+    /// Number of replicas that a starting engine has added to the in-sync set.
+    pub(crate) joined_at_start: u64,
     pub(crate) scheduled_crash: Option<ScheduledCrash>,
     /// Number of commands that engines and replicas have executed.
     pub(crate) commands: u64,
@@ -329,10 +333,14 @@ impl World {
         let (unaligned, seed) = (seed & WITH_UNALIGNED != 0, seed & !WITH_UNALIGNED);
         let (checksums, seed) = (seed & WITH_CHECKSUMS != 0, seed & !WITH_CHECKSUMS);
         let (slow_disk, seed) = (seed & WITH_SLOW_DISK != 0, seed & !WITH_SLOW_DISK);
+        let (takeovers, seed) = (seed & WITH_TAKEOVERS != 0, seed & !WITH_TAKEOVERS);
         let number = seed & !WITH_SNAPSHOTS;
         let mut rng = Rng::new(number);
         let mut plan = Plan::new(&mut rng);
         let legacy = super::is_legacy_seed(list, seed);
+        if takeovers {
+            plan.add_takeovers(&mut rng);
+        }
         if seed != number || (seed.is_multiple_of(3) && !legacy) {
             plan.snapshots = 50;
         }
@@ -485,6 +493,7 @@ impl World {
             violation: None,
             log: trace.then(VecDeque::new),
             completed: 0,
+            joined_at_start: 0,
             scheduled_crash: None,
             commands: 0,
             steps: 0,

@@ -13,7 +13,7 @@ use super::{Command, Engine, FailReason, PendingRemoval, Phase, Proposal, START_
 use crate::authorization::AttachTokenRejection;
 use crate::body::{Body, Payload};
 use crate::ids::{ConfigSeq, Loss, Milestone, ReplicaId};
-use crate::time::Time;
+use crate::time::{LEASE, Time};
 use crate::volume_row::{Change, EjectReason, Rejection, SyncState, VolumeRow};
 use crate::wire::payloads::Roster;
 use crate::wire::{Kind, flags};
@@ -366,23 +366,33 @@ impl<P: Payload> Engine<P> {
     /// are faulty or offline.
     //= docs/dev/replication.md#R16
     pub(super) fn can_remove(&self, now: Time, replica: ReplicaId) -> bool {
-        let unusable = |peer: &Peer<P>| peer.failure(now).is_some() || peer.is_offline(now, self.grace());
-        let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !unusable(peer);
+        let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !self.is_unusable(now, peer);
         self.in_sync_peers().filter(stay).count() >= self.row.effective_min_in_sync()
+    }
+
+    /// Returns whether an in-sync replica is faulty, or has been offline for long enough to be removed.
+    pub(super) fn is_unusable(&self, now: Time, peer: &Peer<P>) -> bool {
+        peer.failure(now).is_some() || peer.is_offline(now, self.grace())
     }
 
     /// Returns how long an in-sync replica may be offline before it is removed.
     //= docs/dev/replication.md#R5
-    fn grace(&self) -> Duration {
-        if self.starts_unclean() && !mutation!(NoGrace) {
-            START_GRACE
-        } else {
+    pub(super) fn grace(&self) -> Duration {
+        let has_all_writes =
+            |peer: &Peer<P>| peer.is_open() && (peer.is_authoritative() || mutation!(AnyPromiseEndsGrace));
+        if !self.starts_unclean() || mutation!(NoGrace) {
             UNREACHABLE_AFTER
+        } else if self.in_sync_peers().any(|(_, peer)| has_all_writes(peer)) {
+            // A replica that is removed without being reached may have just granted a lease.
+            self.timeouts.silence.max(LEASE)
+        } else {
+            // An absent replica may be the only one that kept its write cache.
+            START_GRACE
         }
     }
 
     fn starts_unclean(&self) -> bool {
-        matches!(self.phase, Phase::Starting { .. }) && !self.row.clean_before
+        self.is_starting() && !self.row.clean_before
     }
 
     pub(super) fn propose(&mut self, change: Change, adding: Option<ReplicaId>, out: &mut Vec<Command<P>>) {
@@ -476,7 +486,7 @@ impl<P: Payload> Engine<P> {
         self.drop_peers(now, out);
         self.sync_peers(now);
         for replica in after.difference(&before) {
-            self.on_joined(now, *replica);
+            self.on_joined(now, *replica, out);
         }
         self.update_required();
         self.clear_divergent_when_alone();

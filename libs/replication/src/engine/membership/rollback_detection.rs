@@ -109,8 +109,7 @@ impl<P: Payload> Engine<P> {
     /// Returns the lowest milestone that a replica with all writes can report. A removal or a detach stores
     /// it in the catalogue.
     pub fn min_milestone(&self) -> Milestone {
-        let required = Milestone(self.highest_milestone().0.saturating_sub(1));
-        required.max(self.row.milestone())
+        self.highest_milestone().previous().max(self.row.milestone())
     }
 
     /// Returns whether `replica` reports a milestone below `required`, which means that its disk was rolled

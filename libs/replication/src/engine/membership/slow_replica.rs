@@ -319,11 +319,7 @@ impl<P: Payload> Engine<P> {
         let is_usable = |peer: &&Peer<P>| {
             peer.failure(now).is_none() && !peer.is_offline(now, UNREACHABLE_AFTER) && !peer.waits_for_space()
         };
-        let usable = || self.peers_beside(replica).filter(is_usable);
-        // If this node dies, the next engine needs the minimum on other nodes before it can resync anything (R16).
-        let local = self.local.and_then(|local| self.peers.get(&local));
-        let remote = usable().filter(|peer| local.is_none_or(|local| local.bit != peer.bit));
-        usable().count() < self.min_remaining() || remote.count() < self.row.effective_min_in_sync()
+        self.peers_beside(replica).filter(is_usable).count() < self.min_remaining()
     }
 
     /// Ends all exclusions if `next` has a new replica in sync, because a move ends only when all replicas are.

@@ -162,6 +162,7 @@ impl<P: Payload> Engine<P> {
         let clean: Vec<u32> = clean
             .into_iter()
             .filter(|region| !self.has_pending_write((*region).into()) || mutation!(StalledCalledClean))
+            .filter(|region| !self.must_stay_dirty(u64::from(*region)..u64::from(*region) + 1))
             .collect();
         // The engine tracks the target's remaining dirty regions one by one after the join.
         if let Some(resync) = self.resync_mut(target) {

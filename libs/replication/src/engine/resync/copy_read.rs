@@ -30,9 +30,11 @@ impl<P: Payload> Engine<P> {
         let excluded = match reason {
             Reason::Repair => 0,
             Reason::ReadRepair(_) => self.disconnected_mask(),
-            Reason::Resync(_) => self.disconnected_mask() | self.missing_writes_mask(part),
-            // The vote or the operator has chosen the source.
-            Reason::Scrub { .. } => u16::MAX,
+            Reason::Resync(_) if !self.is_starting() => {
+                self.disconnected_mask() | self.missing_writes_mask(part)
+            }
+            // The source is fixed: it is the original (R18), or the choice of the vote or the operator.
+            Reason::Resync(_) | Reason::Scrub { .. } => u16::MAX,
         };
         let step = self.weigh(&mut search, range, answer, excluded);
         let Some(job) = self.copies.get_mut(&id) else {

@@ -10,6 +10,7 @@
 //! the connection, so that no request of the attempt can reach the disk later. The next attempt starts from
 //! the maps, which no longer list the checkpointed blocks.
 
+mod at_start;
 pub(super) mod checkpoint;
 pub(super) mod copy;
 mod copy_read;
@@ -37,6 +38,7 @@ use crate::range::BLOCK;
 use crate::time::Time;
 use crate::volume_row::{Change, SyncState};
 use crate::wire::{DIRTY_MAP, Kind, Status, flags};
+use at_start::Original;
 use out_of_sync_maps::MapTransfer;
 use slot::Slot;
 use window::Window;
@@ -72,6 +74,8 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Resync {
     pub(super) stage: Stage,
+    /// Set if the engine is starting (R18).
+    original: Option<Original>,
     /// The in-sync replica whose maps are read.
     pub(super) source: Option<ReplicaId>,
     pub(super) tried: u16,
@@ -181,7 +185,9 @@ impl<P: Payload> Engine<P> {
 
     /// Advances the running resync, or starts one that is due.
     pub(super) fn poll_resyncs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if self.phase != Phase::Active || !self.divergent.is_clear() {
+        if self.is_starting() {
+            self.check_original(now, out);
+        } else if self.phase != Phase::Active || !self.divergent.is_clear() {
             return;
         }
         let running = self
@@ -198,13 +204,14 @@ impl<P: Payload> Engine<P> {
                         && peer.next_resync() <= now
                         && self.can_resync(peer)
                 };
-                let next = self
-                    .peers
-                    .iter()
-                    .find(|(replica, peer)| due(**replica, peer))
-                    .map(|(id, _)| *id);
-                if let Some(replica) = next {
-                    self.begin_resync(now, replica, out);
+                let Some((&replica, peer)) = self.peers.iter().find(|(replica, peer)| due(**replica, peer))
+                else {
+                    return;
+                };
+                if !self.is_starting() {
+                    self.begin_resync(now, replica, None, out);
+                } else if let Some(original) = self.choose_original(now, peer) {
+                    self.begin_resync(now, replica, Some(original), out);
                 }
             }
             None => {}
@@ -220,7 +227,13 @@ impl<P: Payload> Engine<P> {
         peer.info.as_ref().is_some_and(fits)
     }
 
-    fn begin_resync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    fn begin_resync(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        original: Option<Original>,
+        out: &mut Vec<Command<P>>,
+    ) {
         // Discard the pending requests of earlier attempts. A late response could contain the map of another
         // replica and be mistaken for a response to this attempt.
         //= docs/dev/replication.md#R11
@@ -242,6 +255,7 @@ impl<P: Payload> Engine<P> {
         };
         peer.resync = Some(Resync {
             stage: Stage::SendingView,
+            original,
             source: None,
             tried: 0,
             remaining: Bitmap::new(blocks),
@@ -361,7 +375,8 @@ impl<P: Payload> Engine<P> {
     /// Returns the state that a replica must store before it joins: the current membership version and
     /// milestone.
     fn join_state(&self) -> (ConfigSeq, Milestone) {
-        (self.row.view.config, self.milestones.last)
+        let inherited = self.resync_at_start().map(|(_, original)| original.milestone);
+        (self.row.view.config, inherited.unwrap_or(self.milestones.last))
     }
 
     /// Has the target store that it is in sync. This happens before the addition is proposed, and again if
@@ -412,7 +427,7 @@ impl<P: Payload> Engine<P> {
 
     /// Handles the addition of a replica to the in-sync set. Earlier flushes do not cover it, and its dirty
     /// regions are now tracked for the whole set.
-    pub(super) fn on_joined(&mut self, now: Time, replica: ReplicaId) {
+    pub(super) fn on_joined(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         if !mutation!(FlushesKept) {
             self.tracker.reset_flushes();
         }
@@ -426,6 +441,10 @@ impl<P: Payload> Engine<P> {
             for region in resync.regions.iter() {
                 self.tracker.mark(now, region);
             }
+        }
+        // The start needs its dirty map and its lost-write marker, which come with a promise.
+        if self.is_starting() && !mutation!(JoinerNotReopened) {
+            self.disconnect(now, replica, out);
         }
     }
 

@@ -74,6 +74,9 @@ impl<P: Payload> Engine<P> {
         if !mutation!(OwnMapIgnored) {
             resync.remaining = resync.regions.regions_to_blocks(resync.remaining.len());
         }
+        if let Some(original) = &mut resync.original {
+            original.add_dirty(&resync.regions);
+        }
         resync.stage = Stage::ReadingOutOfSyncMap;
         self.mirror_pending_writes(now, target, out);
         self.request_out_of_sync_map(now, target, out);

@@ -87,8 +87,9 @@ impl<P: Payload> Engine<P> {
                 && job.current_range().offset <= range.offset
                 && range.end() <= job.range.end()
         });
-        // Leave divergent blocks to the repair, which determines the authoritative replica.
-        let covered = covered || overlaps_divergent(&self.divergent, range);
+        // Leave divergent blocks to the repair, which determines the authoritative replica. A starting engine does
+        // not know them yet.
+        let covered = covered || self.is_starting() || overlaps_divergent(&self.divergent, range);
         let jobs = self.copies.values();
         let repairs = jobs
             .filter(|job| !matches!(job.reason, Reason::Resync(_)))

@@ -91,7 +91,7 @@ impl<P: Payload> Engine<P> {
         let is_valid_source =
             |peer: &Peer<P>| peer.is_authoritative() || !overlaps_divergent(&self.divergent, range);
         self.in_sync_peers()
-            .filter(|(_, peer)| is_valid_source(peer))
+            .filter(|(replica, peer)| is_valid_source(peer) && self.may_copy_from(*replica, peer))
             .filter(|(replica, peer)| peer.is_open() && failed & peer.bit == 0 && Some(*replica) != exclude)
             .min_by_key(|(_, peer)| (peer.speed.is_slow(), peer.sent.len()))
             .map(|(replica, _)| replica)

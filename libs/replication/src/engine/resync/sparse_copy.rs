@@ -140,7 +140,7 @@ impl<P: Payload> Engine<P> {
     ) {
         let Some(job) = self.copies.get(&id) else { return };
         let (part, hole) = first_run(job.range, response);
-        if !hole {
+        if !hole || self.must_stay_dirty(part.regions()) {
             self.shorten_copy(now, id, DISCARD_BLOCKS * BLOCK, out);
             return self.write_copy(now, id, None, out);
         }
