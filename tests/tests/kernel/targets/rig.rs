@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{MemberRole, NodeKind, NodeSpec, Target, TargetState};
 use stor_tests::cluster::{self, Cluster};
+use stor_tests::network::DATA_PORT;
 use stor_tests::secrets::Secrets;
 use stor_tests::vm::{self, Kernel, Vm};
 use stor_tests::volume::Volume;
@@ -121,8 +122,10 @@ impl Rig<'_> {
         let cluster = self.cluster;
         // These kernels default to nbd, because they cannot grow a ublk device.
         let uses_ublk = gateway == "g2" && self.second_kernel == Kernel::complete();
-        let options = if uses_ublk { "--transports ublk" } else { "" };
-        cluster.start_agent_in(self.vm(gateway)?, gateway, options)
+        let transports = if uses_ublk { "--transports ublk" } else { "" };
+        let address = cluster.network()?.address(gateway)?;
+        let options = format!("{transports} --data-listen {address}:{DATA_PORT}");
+        cluster.start_agent_in(self.vm(gateway)?, gateway, &options)
     }
 
     pub(super) fn stop_agent(&mut self, gateway: &str, signal: &str) -> anyhow::Result<()> {
