@@ -179,6 +179,14 @@ impl<P> Peer<P> {
         self.info.as_ref().is_some_and(|info| info.loss == Loss::NONE)
     }
 
+    /// Forgets the replica's lost writes. Call this when it is told that it is authoritative.
+    pub(super) fn forget_loss(&mut self) {
+        self.lost_writes = false;
+        if let Some(info) = &mut self.info {
+            info.loss = Loss::NONE;
+        }
+    }
+
     /// Ranks the replica as a repair source. No loss ranks highest, followed by the oldest loss.
     //= docs/dev/replication.md#R8
     pub(super) fn source_rank(&self) -> Option<Reverse<Loss>> {

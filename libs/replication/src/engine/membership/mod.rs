@@ -12,7 +12,7 @@ use super::peer::Peer;
 use super::{Command, Engine, FailReason, PendingRemoval, Phase, Proposal, START_GRACE, UNREACHABLE_AFTER};
 use crate::authorization::AttachTokenRejection;
 use crate::body::{Body, Payload};
-use crate::ids::{ConfigSeq, Loss, Milestone, ReplicaId};
+use crate::ids::{ConfigSeq, Milestone, ReplicaId};
 use crate::time::{LEASE, Time};
 use crate::volume_row::{Change, EjectReason, Rejection, SyncState, VolumeRow};
 use crate::wire::payloads::Roster;
@@ -98,10 +98,7 @@ impl<P: Payload> Engine<P> {
             && clear_loss
         {
             flags |= flags::AUTHORITATIVE;
-            peer.lost_writes = false;
-            if let Some(info) = &mut peer.info {
-                info.loss = Loss::NONE;
-            }
+            peer.forget_loss();
         }
         // Send no milestone before rolled-back replicas have been detected, because storing it would hide the
         // rollback.

@@ -394,6 +394,10 @@ impl<P: Payload> Engine<P> {
             return;
         };
         (resync.stage, resync.sent_join_state) = (Stage::Joining, state);
+        // The others may lose their caches before the addition is confirmed. The target then has the only copy (R8).
+        if let Some(peer) = self.peers.get_mut(&target) {
+            peer.forget_loss();
+        }
         self.send(now, target, message, Purpose::Resync(target), out);
     }
 
