@@ -1,7 +1,7 @@
-"""The pause of a forced attach, after the death of a node that used the volume and held one of its three replicas.
+"""The pause of a forced attach, after the death of a node with the engine and one of three replicas.
 
-The node's satellite and engine are suspended with SIGSTOP just after a client has written. The time runs from then
-until the first write on another node has completed.
+The node's satellite and engine are suspended with SIGSTOP just after a client has written. The time runs
+from then until the first write on another node has completed.
 """
 
 import argparse
