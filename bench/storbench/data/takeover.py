@@ -35,7 +35,10 @@ def measure(_args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
             start = time.monotonic()
             with closing(nbd.Client(stor.attach(NAME, successor, force=True))) as client:
                 client.request(nbd.WRITE, 0)
-            return {"first write, s": time.monotonic() - start}
+            pause = time.monotonic() - start
+            # For bench/failover.
+            print(f"pause\tattach\t{pause:.1f}")
+            return {"first write, s": pause}
     finally:
         os.kill(engine, signal.SIGKILL)
 

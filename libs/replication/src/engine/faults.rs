@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::peer::{Link, Peer};
-use super::{Engine, KEEPALIVE_TIMEOUT, Phase};
+use super::{Engine, KEEPALIVE_TIMEOUT};
 use crate::body::Payload;
 use crate::ids::ReplicaId;
 use crate::time::Time;
@@ -71,7 +71,7 @@ impl Latency {
 impl<P: Payload> Engine<P> {
     /// Returns the replicas that currently have a fault.
     pub fn replica_faults(&self, now: Time) -> Vec<(ReplicaId, ReplicaFault)> {
-        if !self.phase_serves() && !matches!(self.phase, Phase::Starting { .. }) {
+        if !self.phase_serves() && !self.is_starting() {
             return Vec::new();
         }
         let fault =

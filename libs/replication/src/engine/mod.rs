@@ -75,6 +75,8 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
 /// How long a new engine waits for unreachable in-sync replicas after an unclean shutdown, unless an authoritative
 /// one has promised (R5).
 pub const START_GRACE: Duration = Duration::from_secs(30);
+// A replica that is removed without being reached may have just granted a lease, which must have expired.
+const _: () = assert!(START_GRACE.as_millis() > crate::time::LEASE.as_millis());
 /// The default of [`Timeouts::request`].
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 /// The timeout of a connection attempt, and the minimum of [`Timeouts::connection`].
@@ -100,7 +102,7 @@ pub struct Start {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Phase {
-    Starting { since: Time },
+    Starting,
     Active,
     Stopping { since: Time, flush: Option<IoId> },
     Stopped { clean: bool },
@@ -201,7 +203,7 @@ impl<P: Payload> Engine<P> {
             inherited_client,
             local,
             timeouts: Timeouts::DEFAULT,
-            phase: Phase::Starting { since: now },
+            phase: Phase::Starting,
             peers: BTreeMap::new(),
             required: 0,
             on_trial: 0,
@@ -333,7 +335,7 @@ impl<P: Payload> Engine<P> {
     /// Runs the timer-driven work, and the work that follows from a change of links, views or maps.
     fn advance(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         match self.phase {
-            Phase::Starting { .. } | Phase::Active | Phase::Stopping { .. } => {
+            Phase::Starting | Phase::Active | Phase::Stopping { .. } => {
                 self.poll_links(now, out);
                 self.poll_silence(now, out);
                 self.poll_speeds(now, out);
@@ -368,7 +370,7 @@ impl<P: Payload> Engine<P> {
     /// Returns the externally visible state.
     pub fn state(&self, now: Time) -> State {
         match &self.phase {
-            Phase::Starting { .. } => State::Starting,
+            Phase::Starting => State::Starting,
             Phase::Active => self.suspension(now).map_or(State::Serving, State::Suspended),
             Phase::Stopping { .. } => State::Stopping,
             Phase::Stopped { clean } => State::Stopped { clean: *clean },
@@ -391,7 +393,7 @@ pub const FIRST_INTERNAL_IO: u64 = 1 << 63;
 
 impl<P: Payload> Engine<P> {
     pub(super) fn is_starting(&self) -> bool {
-        matches!(self.phase, Phase::Starting { .. })
+        self.phase == Phase::Starting
     }
 
     pub(super) fn phase_serves(&self) -> bool {

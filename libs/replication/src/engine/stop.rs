@@ -12,11 +12,11 @@ impl<P: Payload> Engine<P> {
     /// Starts a clean shutdown: reject new requests, flush, clear the dirty regions, and release the leases.
     pub(super) fn begin_stop(&mut self, now: Time) {
         match self.phase {
-            Phase::Starting { .. } | Phase::Active => {
+            Phase::Starting | Phase::Active => {
                 self.phase = match self.phase {
                     // Nothing was written in this epoch, so the shutdown is as clean as that of the previous
                     // engine, unless a replica joins with dirty regions (R18).
-                    Phase::Starting { .. } => Phase::Stopped {
+                    Phase::Starting => Phase::Stopped {
                         clean: self.row.clean_before && self.tracker.is_empty() && self.joining().is_none(),
                     },
                     _ => Phase::Stopping {

@@ -152,7 +152,8 @@ fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Resul
         rig.create_targets()?;
         rig.connect()?;
         restart_agent(rig, "g1").context("agent restart")?;
-        run_events(rig, 1, &[("drain", drain), ("dead", power_cut)])?;
+        run_events(rig, 1, &[("move", planned_move), ("dead", power_cut)])?;
+        run_events(rig, 2, &[("drain", drain)])?;
         // Two rounds fence both an nbd and a ublk device. The freeze is last, so that a stale write to a single
         // replica would remain for the comparison.
         run_events(rig, 2, &[("dead-agent", dead_agent), ("frozen", frozen_gateway)])?;

@@ -142,7 +142,7 @@ impl<P: Payload> Engine<P> {
     /// Starts, queues or rejects an aligned request or a partial write, depending on the engine's phase.
     fn accept(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
         let error = match self.phase {
-            Phase::Starting { .. } => {
+            Phase::Starting => {
                 self.ios.insert(io, Io::new(now, request));
                 self.backlog.push_back(io);
                 return;

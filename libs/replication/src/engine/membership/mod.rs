@@ -193,14 +193,10 @@ impl<P: Payload> Engine<P> {
         if self.propose_after.is_some_and(|until| now < until) {
             return;
         }
-        let grace = self.grace();
-        let reason = |peer: &Peer<P>| {
-            let offline = peer.is_offline(now, grace);
-            peer.failure(now).or(offline.then_some(EjectReason::Unreachable))
-        };
         let to_remove: Vec<(ReplicaId, EjectReason)> = self
             .in_sync_peers()
-            .filter_map(|(replica, peer)| Some((replica, reason(peer)?)))
+            .filter(|(_, peer)| self.is_unusable(now, peer))
+            .map(|(replica, peer)| (replica, peer.failure(now).unwrap_or(EjectReason::Unreachable)))
             .collect();
         if to_remove.is_empty() {
             self.removal_deferred_since = None;

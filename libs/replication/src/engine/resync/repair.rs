@@ -81,15 +81,17 @@ impl<P: Payload> Engine<P> {
         range: ByteRange,
         out: &mut Vec<Command<P>>,
     ) {
+        // Leave divergent blocks to the repair, which determines the authoritative replica. A starting engine does
+        // not know them yet.
+        if self.is_starting() || overlaps_divergent(&self.divergent, range) {
+            return;
+        }
         let reason = Reason::ReadRepair(replica);
         let covered = self.copies.values().any(|job| {
             job.reason == reason
                 && job.current_range().offset <= range.offset
                 && range.end() <= job.range.end()
         });
-        // Leave divergent blocks to the repair, which determines the authoritative replica. A starting engine does
-        // not know them yet.
-        let covered = covered || self.is_starting() || overlaps_divergent(&self.divergent, range);
         let jobs = self.copies.values();
         let repairs = jobs
             .filter(|job| !matches!(job.reason, Reason::Resync(_)))
