@@ -16,6 +16,7 @@ mod kubernetes;
 mod nfs;
 mod node;
 mod operation_lock;
+mod orphans;
 mod probe;
 mod serve;
 mod signals;
@@ -300,13 +301,14 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
         .map(|exports| Reconciler::new(cluster, controller.clone(), exports, args.nfs));
     let failover = Failover {
         cluster,
-        stor,
+        stor: stor.clone(),
         exports,
         unmount_timeout: Duration::from_secs(args.unmount_seconds),
     };
     tokio::select! {
         result = serve::controller(&socket.endpoint, driver, &controller, &cluster.election.cut_off) => result,
         never = cluster.run(&controller) => match never {},
+        never = orphans::report(cluster, &stor) => match never {},
         never = failover.run(), if args.failover => match never {},
         Some(never) = OptionFuture::from(reconciler.map(Reconciler::run)) => match never {},
     }

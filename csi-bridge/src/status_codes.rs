@@ -3,7 +3,15 @@
 //! Kubernetes treats most codes as "nothing was done and nothing will be" and forgets the request. Only
 //! `ABORTED`, `DEADLINE_EXCEEDED`, `UNAVAILABLE` and `CANCELLED` mean that the operation may still take
 //! effect. One of these is returned whenever the outcome is uncertain; otherwise a volume could be leaked
-//! permanently.
+//! permanently. The reverse matters too: while a refusal has such a code, the sidecar repeats the old request,
+//! and the user can neither correct nor delete it.
+//!
+//! | sidecar | also takes for uncertain | other special codes |
+//! |---|---|---|
+//! | provisioner | | `RESOURCE_EXHAUSTED` lets the scheduler choose another node |
+//! | attacher, snapshotter | `RESOURCE_EXHAUSTED` | |
+//! | resizer, for a class | `RESOURCE_EXHAUSTED` | `INVALID_ARGUMENT` marks the change as infeasible |
+//! | resizer, for a size | `RESOURCE_EXHAUSTED` | so does `OUT_OF_RANGE`; `FAILED_PRECONDITION` waits until no pod uses the volume |
 
 use stor_api::client::Error;
 use stor_api::problem::Problem;
@@ -32,13 +40,27 @@ pub(crate) fn status(error: &Error) -> Status {
     Status::new(code, message)
 }
 
-/// Converts the error of a rejected expansion. Kubernetes treats `FAILED_PRECONDITION` as "not possible while
-/// a pod uses the volume" and does not retry until the last pod has stopped. Stor never requires that, so the
-/// code becomes `ABORTED`.
-pub(crate) fn expansion_status(error: &Error) -> Status {
+/// Like [`status`], for the request that starts a snapshot or a modification. A refusal has changed nothing, so its
+/// code is final unless it is due to a concurrent request.
+pub(crate) fn refusal_status(error: &Error) -> Status {
     let mapped = status(error);
+    let is_lasting = error
+        .problem()
+        .is_some_and(|problem| !matches!(problem.code(), "busy" | "changed"));
     match mapped.code() {
-        Code::FailedPrecondition => Status::aborted(mapped.message()),
+        Code::ResourceExhausted | Code::Aborted if is_lasting => {
+            Status::failed_precondition(mapped.message())
+        }
+        _ => mapped,
+    }
+}
+
+/// Like [`refusal_status`], for an expansion. Stor never needs the pods to stop for one.
+pub(crate) fn expansion_status(error: &Error) -> Status {
+    let mapped = refusal_status(error);
+    match (status(error).code(), mapped.code()) {
+        (Code::ResourceExhausted, _) => Status::out_of_range(mapped.message()),
+        (_, Code::FailedPrecondition) => Status::internal(mapped.message()),
         _ => mapped,
     }
 }
@@ -80,27 +102,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expansion_of_a_locked_volume_fails_with_a_retryable_code() {
-        let rejection = |code: &str| {
-            Error::Conflict(Box::new(Problem {
+    fn refusal_is_final_for_its_sidecar() {
+        use Code::{Aborted, FailedPrecondition, Internal, OutOfRange, ResourceExhausted};
+        for (code, expected) in [
+            ("quota", [ResourceExhausted, FailedPrecondition, OutOfRange]),
+            (
+                "no-placement",
+                [ResourceExhausted, FailedPrecondition, OutOfRange],
+            ),
+            (
+                "catalogue-behind",
+                [FailedPrecondition, FailedPrecondition, Internal],
+            ),
+            ("state", [Aborted, FailedPrecondition, Internal]),
+            ("busy", [Aborted; 3]),
+        ] {
+            let problem = Box::new(Problem {
                 kind: format!("urn:stor:problem:{code}"),
                 status: 409,
-                title: "volume a is locked".to_owned(),
+                title: "refused".to_owned(),
                 detail: String::new(),
                 remedy: String::new(),
                 placement: Vec::new(),
-            }))
-        };
-        let stale_catalogue = rejection("catalogue-behind");
-        assert_eq!(status(&stale_catalogue).code(), Code::FailedPrecondition);
-        let mapped = expansion_status(&stale_catalogue);
-        assert_eq!(
-            (mapped.code(), mapped.message()),
-            (Code::Aborted, "volume a is locked")
-        );
-        assert_eq!(
-            expansion_status(&rejection("quota")).code(),
-            Code::ResourceExhausted
-        );
+            });
+            let error = match code {
+                "no-placement" => Error::Invalid(problem),
+                _ => Error::Conflict(problem),
+            };
+            let mapped = [status, refusal_status, expansion_status].map(|convert| convert(&error));
+            assert!(mapped.iter().all(|one| one.message() == "refused"));
+            assert_eq!(mapped.map(|one| one.code()), expected, "{code}");
+        }
     }
 }

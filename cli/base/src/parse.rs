@@ -71,6 +71,11 @@ pub fn properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, String>, 
         .map_err(|error| Failure::new(Exit::Usage, format!("the property {error}")))
 }
 
+/// Like [`properties`], for those of a node or a schedule's selector.
+pub fn escaped_properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, String>, Failure> {
+    properties(lists).map(property::escape)
+}
+
 /// The change that a pair of flags such as `--freeze` and `--no-freeze` requests.
 pub fn toggle(on: bool, off: bool) -> Option<bool> {
     (on || off).then_some(on)

@@ -36,6 +36,9 @@ pub(crate) struct LoginArgs {
     /// Port on 127.0.0.1 to which the browser returns; 0 takes a free one
     #[arg(long, value_name = "PORT", default_value_t = 8250, requires = "oidc")]
     callback_port: u16,
+    /// Host in the redirect URI; some providers accept only localhost
+    #[arg(long, value_name = "HOST", value_parser = ["127.0.0.1", "localhost"], default_value = "127.0.0.1", requires = "oidc")]
+    callback_host: String,
 }
 
 /// Subcommands of `storctl context`.
@@ -89,7 +92,8 @@ pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Res
         }
         (connection.token, connection.cluster.token_file) = (None, None);
         let client = connection.client(global.timeout.min(CALL_TIMEOUT))?;
-        connection.token = Some(Box::pin(browser::log_in(&client, args.callback_port)).await?);
+        connection.token =
+            Some(Box::pin(browser::log_in(&client, &args.callback_host, args.callback_port)).await?);
     }
     connection.load_token_file()?;
     if connection.token.is_none() && needs_token {
@@ -159,8 +163,16 @@ pub(crate) async fn logout(global: &Global, out: &Output) -> Result<(), Failure>
                     .await?,
             )
         };
-        if ending.await.is_err() {
-            out.remark("the session was not revoked: it has ended already, or the cluster cannot be reached");
+        // The secret is kept while it may still be valid, because only it can end the session.
+        if let Err(failure) = ending.await
+            && failure
+                .problem
+                .as_ref()
+                .is_none_or(|problem| problem.status != 401)
+        {
+            return Err(failure.help(format!(
+                "the session was not revoked; try again, or only forget it with `storctl context delete {name}`"
+            )));
         }
     }
     run(global, out, ContextVerb::Delete { name })

@@ -140,7 +140,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let mut spec = ScheduleSpec::new(args.name, args.cron);
     spec.volume = args.volume;
     spec.class = args.class;
-    spec.selector = parse::properties(args.selector)?;
+    spec.selector = parse::escaped_properties(args.selector)?;
     spec.catalogue = args.catalogue;
     spec.remote = args.remote;
     spec.freeze = args.freeze;

@@ -53,6 +53,9 @@ pub(crate) struct CreateArgs {
     /// File with the signing secret [default: generate one and print it once]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Form of the messages; most chat tools need text
+    #[arg(long, value_parser = ["standard", "text", "teams"], default_value = "standard")]
+    format: String,
     /// Lowest severity of a check that is reported
     #[arg(long, value_name = "SEVERITY", value_parser = ["info", "warning", "error"], default_value = "warning")]
     min_severity: String,
@@ -105,6 +108,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.url = Secret(url.unwrap_or_default());
     spec.secret = Secret(read("--secret-file", args.secret_file.as_deref())?.unwrap_or_else(generate));
     spec.min_severity = serde_json::from_value(args.min_severity.into()).ok();
+    spec.format = serde_json::from_value(args.format.into()).unwrap_or_default();
     spec.ca_certificates = args
         .receiver_ca_file
         .as_deref()
@@ -131,7 +135,8 @@ async fn test(context: &Context, name: &str) -> Result<(), Failure> {
     if !delivery.delivered {
         return Err(Failure::failed(format!("the test message of webhook {name} was not delivered"))
             .detail(delivery.result)
-            .help("check that the controllers can reach the receiver, and that it responds with a 2xx status"));
+            .help("check that the controllers can reach the receiver, and that it responds with a 2xx status; \
+                most chat tools need a webhook with `--format text`"));
     }
     context.out.object(&delivery, |one| {
         format!("test message delivered: {}\n", printable(&one.result))
@@ -152,8 +157,17 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 fn table(webhooks: &[Webhook]) -> Table {
-    let mut table =
-        Table::new(&["NAME", "RECEIVER", "MIN SEVERITY", "LAST DELIVERY", "RESULT"].map(Column::left));
+    let mut table = Table::new(
+        &[
+            "NAME",
+            "RECEIVER",
+            "FORMAT",
+            "MIN SEVERITY",
+            "LAST DELIVERY",
+            "RESULT",
+        ]
+        .map(Column::left),
+    );
     for webhook in webhooks {
         let (time, result) = match &webhook.last_delivery {
             Some(last) => {
@@ -165,6 +179,7 @@ fn table(webhooks: &[Webhook]) -> Table {
         table.row([
             webhook.name.as_str().into(),
             webhook.origin.as_str().into(),
+            json!(webhook.format).as_str().unwrap_or_default().into(),
             json!(webhook.min_severity).as_str().unwrap_or_default().into(),
             time.into(),
             result,

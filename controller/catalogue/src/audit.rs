@@ -253,7 +253,7 @@ impl Subject {
             }
             Action::SetMirrorGroup(group) => named(&group.membership.name, format!(" in {}", group.remote)),
             Action::LogIn(new) => named(&new.id, format!(" as {}", new.role.word())),
-            Action::SetOidc { settings } => {
+            Action::SetOidc { settings, .. } => {
                 named(settings.as_ref().map_or("none", |new| &new.issuer), String::new())
             }
             Action::ChangeTarget(args) => named(&args.spec.name, String::new()),

@@ -22,8 +22,8 @@ use uuid::Uuid;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
-    LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS,
-    SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
+    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SITES,
+    SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
 };
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
@@ -262,14 +262,17 @@ commands! {
     LogIn(new: Box<login::Session>) => log_in(new), since LOGINS;
     /// Ends a session, and those that it has opened.
     EndSession {
-        /// Session ID, or `user:NAME` for all sessions of a user.
+        /// Session ID, or `user:NAME` or `subject:ID` for all sessions of a user.
         name: String,
     } => end_session(name), since LOGINS;
     /// Replaces or removes the OpenID provider.
     SetOidc {
         /// Its settings.
         settings: Option<Box<stor_api::objects::OidcSettings>>,
-    } => set_oidc(settings.as_deref()), since LOGINS;
+        /// The revision of the settings from which the new ones were derived.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expect: Option<u64>,
+    } => set_oidc(settings.as_deref(), *expect), since LOGINS;
 
     /// Creates an empty standby volume.
     CreateMirror(args: Box<mirror::CreateMirror>) => create_mirror(args), since MIRRORS;
@@ -474,14 +477,16 @@ commands! {
     DropSnapshotReplica(args: snapshot::DropSnapshotReplica)
         => drop_snapshot_replica(args.snapshot, args.replica), since 0;
     /// Clones a volume through a temporary snapshot, which is deleted when the clone is complete.
-    CloneVolume(args: snapshot::CloneVolume) => clone_volume(args.group, &args.snapshot, &args.into), since 0;
+    CloneVolume(args: snapshot::CloneVolume)
+        => clone_volume(args.group, &args.snapshot, &args.into),
+        since when(!args.into.properties.is_empty(), INTEGRATIONS);
     /// Fails a clone whose volume cannot be created. The temporary snapshot's data is removed, and the reason
     /// stays visible for a while.
     FailClone(args: snapshot::FailClone) => fail_clone(args.snapshot, &args.reason), since 0;
     /// Creates a volume from a snapshot.
     RestoreSnapshot(restore: snapshot::Restore)
         => restore_snapshot(restore),
-        since when(restore.transfer, FAULT_RECOVERY).max(restore.new.format.required_version());
+        since when(restore.transfer, FAULT_RECOVERY).max(restore.new.required_version());
     /// Places the replicas of a restore again. Only a volume that has never been usable is changed.
     RetryRestore(args: snapshot::RetryRestore)
         => retry_restore(&args.restore, args.expect), since FAULT_RECOVERY;
@@ -584,7 +589,8 @@ commands! {
         => rekey_volume(&args.name, &args.old, &args.new), since VOLUME_FORMATS;
 
     /// Creates a webhook.
-    CreateWebhook(spec: webhook::StoredWebhookSpec) => create_webhook(spec), since TEAMS;
+    CreateWebhook(spec: webhook::StoredWebhookSpec)
+        => create_webhook(spec), since TEAMS.max(when(!spec.format.is_standard(), INTEGRATIONS));
     /// Replaces the outbox of a webhook.
     AdvanceWebhook(args: webhook::AdvanceWebhook) => advance_webhook(args), since TEAMS;
     /// Deletes a webhook and its undelivered message.

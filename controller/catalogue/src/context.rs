@@ -65,6 +65,8 @@ pub(crate) struct Apply<'a> {
     pub dry_run: bool,
     /// The tenant that issued the command, if any. Only its objects are visible.
     pub tenant: Option<&'a str>,
+    /// The client that issued the command, as the audit log names it. `None` in a dry run.
+    pub actor: Option<&'a str>,
 }
 
 impl Apply<'_> {

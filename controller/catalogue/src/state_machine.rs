@@ -30,6 +30,7 @@ pub fn apply<'a>(
                 .principal
                 .as_ref()
                 .and_then(|principal| principal.tenant.as_deref()),
+            actor: command.principal.as_ref().map(|principal| &*principal.actor),
         };
         let reply = reply(apply.action(&command.action).await)?;
         if let Some(principal) = &command.principal {
@@ -55,6 +56,7 @@ pub fn check<'a>(
             at: "",
             dry_run: true,
             tenant,
+            actor: None,
         };
         reply(apply.action(action).await)
     })

@@ -14,6 +14,8 @@ let latestRequest = 0;
 let lastRefresh = new Date();
 let typingTimer = 0;
 let isSubmitting = false;
+/** The session has ended while a form is open. */
+let isLoggedOut = false;
 /** @type {HTMLAnchorElement[]} Links to the consoles of the other controllers. */
 let otherConsoles = [];
 
@@ -28,11 +30,34 @@ async function load(url, options = {}) {
   const response = await fetch(url, { ...options, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
   const html = await response.text();
   if (response.redirected) {
-    location.assign(response.url);
+    if (document.querySelector("form.action")) showLoggedOut(true);
+    else location.assign(response.url);
     return null;
   }
   const page = new DOMParser().parseFromString(html, "text/html");
   return request === latestRequest ? { status: response.status, page } : null;
+}
+
+/**
+ * Offers a login in another tab, because leaving this page would lose the form's input.
+ * @param {boolean} hasEnded
+ */
+function showLoggedOut(hasEnded) {
+  isLoggedOut = hasEnded;
+  const [banner, link] = [document.getElementById("connection"), document.createElement("a")];
+  if (!banner) return;
+  Object.assign(link, { href: "/ui/login", target: "_blank", textContent: "Log in" });
+  banner.replaceChildren("Your session has ended. Log in in another tab, then continue here.", link);
+  banner.hidden = !hasEnded;
+}
+
+/** Gives the open form the CSRF token of the new session, if there is one. Every role may open that page. */
+async function resumeForm() {
+  const result = await load("/ui/classes").catch(() => null);
+  const token = result?.page.querySelector("input[name=csrf]")?.getAttribute("value");
+  if (!token) return;
+  document.querySelectorAll("input[name=csrf]").forEach((input) => input.setAttribute("value", token));
+  showLoggedOut(false);
 }
 
 /**
@@ -184,6 +209,7 @@ async function applyInput(form) {
     history.replaceState(null, "", `?${values(form)}`);
     await refresh();
   } else if (form.classList.contains("action")) {
+    if (isLoggedOut) await resumeForm();
     const body = values(form);
     body.set("intent", "preview");
     const result = await load(form.action, { method: "POST", body }).catch(() => undefined);
@@ -239,13 +265,15 @@ document.addEventListener("input", ({ target }) => {
 // A double click must not create a second replica, or replace the page that shows a secret once.
 document.addEventListener("submit", (event) => {
   if (!(event.target instanceof HTMLFormElement) || event.target.method !== "post") return;
-  if (isSubmitting) event.preventDefault();
+  if (isSubmitting || isLoggedOut) event.preventDefault();
+  if (isLoggedOut) return void resumeForm();
   isSubmitting = true;
   clearTimeout(typingTimer);
   setTimeout(() => (isSubmitting = false), REQUEST_TIMEOUT_MS);
 });
 addEventListener("pageshow", () => (isSubmitting = false));
 addEventListener("pageshow", showSelection);
+addEventListener("focus", () => isLoggedOut && void resumeForm());
 
 document.addEventListener("DOMContentLoaded", () => {
   const url = new URL(location.href);

@@ -4,7 +4,7 @@ import { exec } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
-import { act, adminToken, directory, logIn, origin, sees, shell, withBrowser } from "./harness.mjs";
+import { act, adminToken, directory, fill, follow, json, kill, logIn, origin, press, sees, shell, start, withBrowser } from "./harness.mjs";
 import { authorize, clientSecret, listen, startProvider } from "./login-provider.mjs";
 
 /** Unlike `shell`, this lets the provider answer in the meantime. */
@@ -15,10 +15,9 @@ const NOT_AUTHORIZED = { code: 5 };
 
 const reserved = await listen();
 const callbackPort = reserved.address().port;
-const provider = await startProvider(
-  { ada: ["staff", "storage"], otto: ["ops"], vera: ["staff"], tina: ["team-a"], sam: ["sales"] },
-  [`${origin}/ui/login/callback`, `http://127.0.0.1:${callbackPort}/callback`],
-);
+const groups = { ada: ["staff", "storage"], otto: ["ops"], vera: ["staff"], tina: ["team-a"], sam: ["sales"] };
+const callbacks = ["127.0.0.1", "localhost"].map((host) => `http://${host}:${callbackPort}/callback`);
+const provider = await startProvider(groups, [`${origin}/ui/login/callback`, ...callbacks]);
 const MAPPINGS = "--map staff=viewer --map storage=admin --map ops=operator --map team-a=tenant:a";
 const configure = (flags) => run(`storctl oidc set --issuer ${provider.issuer} --scope email,groups ${MAPPINGS} ${flags}`);
 
@@ -111,7 +110,7 @@ async function codeWorksOnceAndLogoutRevokes(open) {
   for (const [prepare, reason] of [
     [() => {}, "already completed"],
     [(other) => other.context().addCookies(loginCookies), "rejected the code: invalid_grant"],
-    [begin, "belongs to another login"],
+    [begin, "started in another browser"],
   ]) {
     const other = await open();
     await prepare(other);
@@ -126,6 +125,81 @@ async function codeWorksOnceAndLogoutRevokes(open) {
   await isLoggedOut(page);
 }
 
+async function changeOfOneSettingKeepsTheSecret() {
+  const { stdout, stderr } = await configure("--client-id stor --scope unheard-of --dry-run");
+  assert.match(stdout + stderr, /does not list the scope unheard-of/);
+  assert.match((await configure("--client-id stor --map extra=viewer")).stdout, /Client secret +stored/);
+  shell("storctl oidc map extra=admin more=viewer && storctl oidc unmap more");
+  assert.deepEqual(json("oidc show").mappings.slice(4), [{ group: "extra", role: "admin" }]);
+  await assert.rejects(run("storctl oidc unmap more"), { stderr: /not found/ });
+}
+
+async function loginEndsSessionsWithMoreAccess(open) {
+  groups.dora = ["storage"];
+  const asAdmin = await logInAs(await open(), "dora");
+  await asAdmin.goto("/ui/tokens");
+  await act(asAdmin, "Create token", { Name: "kept", Role: "admin" });
+  await sees(asAdmin, "main", "storapi1-");
+  assert.equal(json("token list").items.find(({ name }) => name === "kept").creator, "user dora@example.com");
+  assert.match(shell("storctl session delete --user dora@example.com --dry-run 2>&1"), /storctl token delete kept/);
+
+  groups.dora = ["staff"];
+  const asViewer = await logInAs(await open(), "dora");
+  await asViewer.goto("about:blank");
+  await isLoggedOut(asAdmin);
+  groups.dora = [];
+  const refused = await open();
+  await begin(refused);
+  await isRefused(refused, await authorize(refused, "dora"), 403, "is in no group");
+  await isLoggedOut(asViewer);
+}
+
+async function unverifiedAddressFindsItsSessions(open) {
+  provider.overrides = { email: "someone@example.com", email_verified: false };
+  const page = await logInAs(await open(), "vera");
+  provider.overrides = undefined;
+  await page.goto("about:blank");
+  assert.match(shell("storctl session list"), /vera \(unverified: someone@example\.com\)/);
+  assert.match(shell("storctl audit list"), /user vera .*unverified: someone@example\.com/);
+  shell("storctl session delete --user someone@example.com");
+  await isLoggedOut(page);
+}
+
+async function openInTab(page, click) {
+  const [tab] = await Promise.all([page.context().waitForEvent("page"), click()]);
+  return tab;
+}
+
+async function tabsLinksAndFormsKeepTheirLogin(open) {
+  const page = await open();
+  await begin(page);
+  const other = await openInTab(page, () => page.evaluate((url) => void window.open(url), `${origin}/ui/login/start`));
+  await other.locator("[name=login]").waitFor();
+  await other.close();
+  await authorize(page, "otto");
+  await sees(page, "h1", "Volumes");
+
+  // A link on another site, as in an alert.
+  await page.goto(`${provider.issuer}/nothing`);
+  await page.evaluate((url) => location.assign(url), `${origin}/ui/volumes`);
+  await follow(page, "Create volume");
+
+  await fill(page, { Name: "patient" });
+  shell("storctl session delete --user otto@example.com");
+  await fill(page, { Size: "1Mi" });
+  await sees(page, "#connection", "Your session has ended");
+  const tab = await openInTab(page, () => follow(page, "Log in"));
+  await tab.getByLabel("API token").fill(adminToken);
+  await tab.keyboard.press("Enter");
+  await sees(tab, "h1", "Overview");
+  await tab.close();
+  await fill(page, { Size: "2Mi" });
+  await page.locator("#connection").waitFor({ state: "hidden" });
+  await press(page, "Create volume");
+  await sees(page, "h1", "patient");
+  await page.close();
+}
+
 async function cookieIsNoBearerToken(page) {
   const [cookie] = await page.context().cookies(`${origin}/ui`);
   assert.ok(cookie.httpOnly && cookie.secure && cookie.sameSite === "Strict");
@@ -134,8 +208,8 @@ async function cookieIsNoBearerToken(page) {
   assert.equal(await page.evaluate(get, cookie.value), 401);
 }
 
-async function storctlLogsIn(page, user) {
-  const login = ownStorctl(`login ${origin} --oidc --ca-file ca.pem --callback-port ${callbackPort}`);
+async function storctlLogsIn(page, user, host = "127.0.0.1") {
+  const login = ownStorctl(`login ${origin} --oidc --ca-file ca.pem --callback-port ${callbackPort} --callback-host ${host}`);
   const lines = createInterface({ input: login.child.stderr });
   const printed = new Promise((resolve) => lines.on("line", (line) => line.startsWith(provider.issuer) && resolve(line)));
   try {
@@ -169,6 +243,9 @@ async function onlyNewLoginsNeedTheProvider(open, admin) {
 
 async function storctlLogsOut() {
   shell(`cd '${directory}' && cp -a home saved`);
+  kill("c1");
+  await assert.rejects(ownStorctl("logout --timeout 2s"), { stderr: /the session was not revoked/ });
+  start("c1");
   await ownStorctl("logout");
   assert.deepEqual(sessionsOf("otto"), []);
   shell(`cd '${directory}' && cp -aT saved home`);
@@ -182,17 +259,21 @@ await withBrowser(async (open) => {
   writeFileSync(`${directory}/client.secret`, `${clientSecret}\n`);
   await configure("--client-id stor --client-secret-file client.secret");
   assert.ok(!shell("storctl oidc show -o json && storctl audit list -o json").includes(clientSecret));
+  await changeOfOneSettingKeepsTheSecret();
   const admin = await logInAs(await open(), "ada");
   await cookieIsNoBearerToken(admin);
   await revocationEndsSessions(admin, await groupsGiveRoles(open, admin));
   await invalidLoginsAreRefused(open);
   await codeWorksOnceAndLogoutRevokes(open);
+  await loginEndsSessionsWithMoreAccess(open);
+  await unverifiedAddressFindsItsSessions(open);
+  await tabsLinksAndFormsKeepTheirLogin(open);
 
   writeFileSync(`${directory}/ca.pem`, await admin.evaluate(async () => (await fetch("/ca.pem")).text()));
   reserved.close();
   await assert.rejects(storctlLogsIn(await open(), "sam"), { ...NOT_AUTHORIZED, stderr: /is in no group/ });
-  await storctlLogsIn(await open(), "otto");
-  await assert.rejects(ownStorctl("token list"), NOT_AUTHORIZED);
+  await storctlLogsIn(await open(), "otto", "localhost");
+  await assert.rejects(ownStorctl("token list"), { ...NOT_AUTHORIZED, stderr: /for a group with the role admin/ });
   await onlyNewLoginsNeedTheProvider(open, admin);
   await storctlLogsOut();
 

@@ -20,6 +20,10 @@ use crate::{layout, widgets};
 
 /// Shows the login form, or logs in with the link in the query.
 pub(crate) async fn form(State(console): State<Console>, parts: Parts, query: Params) -> Response {
+    // The browser has withheld the session from a link on another site. It sends it if this page asks again.
+    if header_text(&parts, "sec-fetch-site") == "cross-site" && !query.get("next").is_empty() {
+        return continue_to(destination(query.get("next")), "Opening Stor");
+    }
     // A program that only probes the link must not use it up.
     if query.get("link").is_empty() || parts.method == Method::HEAD {
         return page(&console, &parts, query.get("next"), None).await;
@@ -40,9 +44,7 @@ async fn with_token(console: &Console, parts: &Parts, token: &str, next: &str) -
         let api = verify(console, parts, token).await?;
         match api.send(calls::open_console_session()).await {
             // The catalogue stores no sessions until every controller is upgraded.
-            Err(problem)
-                if problem.status == 404 || problem.title.ends_with("every controller is upgraded") =>
-            {
+            Err(problem) if problem.status == 404 || problem.needs_upgrade() => {
                 Ok(Some(api.token().to_owned()))
             }
             other => other.map(|login| login.secret),
@@ -65,11 +67,9 @@ pub(crate) async fn start(State(console): State<Console>, parts: Parts, query: P
     match step(&console, &parts, &verifier, None).await {
         Ok(login) => {
             let state = format!("verifier={verifier}&next={:.2000}", api::encode(next));
-            (
-                Cookie::LOGIN.set(Some(&state), &parts),
-                Redirect::to(&login.url.unwrap_or_default()),
-            )
-                .into_response()
+            let url = login.url.unwrap_or_default();
+            let cookie = Cookie::login(url.split_once('?').unwrap_or_default().1);
+            (cookie.set(Some(&state), &parts), Redirect::to(&url)).into_response()
         }
         Err(problem) => page(&console, &parts, next, Some(&problem)).await,
     }
@@ -77,34 +77,33 @@ pub(crate) async fn start(State(console): State<Console>, parts: Parts, query: P
 
 /// Completes a login when the browser returns from the provider.
 pub(crate) async fn callback(State(console): State<Console>, parts: Parts) -> Response {
-    let state = Params::parse(Cookie::LOGIN.get(&parts.headers).unwrap_or_default().as_bytes());
+    let response = parts.uri.query().unwrap_or_default();
+    let cookie = Cookie::login(response);
+    let state = Params::parse(cookie.get(&parts.headers).unwrap_or_default().as_bytes());
     let next = destination(state.get("next"));
     let result = match state.get("verifier") {
         "" => Err(api::problem(
             401,
-            "This login was already completed, or was started in another browser.",
+            "This login was already completed, has expired, or was started in another browser.",
         )),
-        verifier => {
-            step(
-                &console,
-                &parts,
-                verifier,
-                Some(parts.uri.query().unwrap_or_default()),
-            )
-            .await
-        }
+        verifier => step(&console, &parts, verifier, Some(response)).await,
     };
     match result {
-        // A redirect would still count as coming from the provider's site, and the browser would withhold the cookie.
         Ok(login) => (
             Cookie::SESSION.set(login.secret.as_deref(), &parts),
-            Cookie::LOGIN.set(None, &parts),
-            [(header::REFRESH, format!("0; url={next}"))],
-            layout::form_page(None, "Logged in", &html! { a href=(next) { "Continue" } }),
+            cookie.set(None, &parts),
+            continue_to(next, "Logged in"),
         )
             .into_response(),
         Err(problem) => page(&console, &parts, next, Some(&problem)).await,
     }
+}
+
+/// Opens a page from the console's own origin. A redirect would still count as coming from another site, and the
+/// browser would withhold the session's cookie.
+fn continue_to(next: &str, title: &str) -> Response {
+    let page = layout::form_page(None, title, &html! { a href=(next) { "Continue" } });
+    ([(header::REFRESH, format!("0; url={next}"))], page).into_response()
 }
 
 async fn step(

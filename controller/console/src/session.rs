@@ -2,6 +2,8 @@
 //!
 //! The catalogue stores the session, so it survives a restart, and ends when it expires or is revoked.
 
+use std::borrow::Cow;
+
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
@@ -16,17 +18,28 @@ use crate::params::Params;
 use crate::state::Console;
 
 /// A cookie of the console, with its name and its attributes.
-#[derive(Clone, Copy)]
-pub(crate) struct Cookie(&'static str, &'static str);
+pub(crate) struct Cookie(Cow<'static, str>, &'static str);
 
 impl Cookie {
-    pub(crate) const SESSION: Self = Self("stor_session", "Path=/ui; HttpOnly; SameSite=Strict");
-    /// A login in progress. The browser must send it when it returns from the provider's site.
-    pub(crate) const LOGIN: Self = Self("stor_login", "Path=/ui/login; HttpOnly; SameSite=Lax");
+    pub(crate) const SESSION: Self = Self(
+        Cow::Borrowed("stor_session"),
+        "Path=/ui; HttpOnly; SameSite=Strict",
+    );
+
+    /// A login in progress, which the browser must send when it returns from the provider's site. It is named after
+    /// the `state` in `query`, because several tabs may log in at once. Abandoned ones expire.
+    pub(crate) fn login(query: &str) -> Self {
+        let state = blake3::hash(Params::parse(query.as_bytes()).get("state").as_bytes());
+        let name = format!("stor_login_{:.16}", state.to_hex().as_str());
+        Self(
+            name.into(),
+            "Path=/ui/login; HttpOnly; SameSite=Lax; Max-Age=1800",
+        )
+    }
 
     /// The name includes the port, because a browser shares cookies between the ports of a host, and two tunnels or
     /// quickstarts would replace each other's sessions.
-    fn name(self, headers: &HeaderMap) -> String {
+    fn name(&self, headers: &HeaderMap) -> String {
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let port = host.and_then(|host| host.rsplit(':').next()?.parse::<u16>().ok());
         format!("{}_{}", self.0, port.unwrap_or(443))
@@ -34,16 +47,21 @@ impl Cookie {
 
     /// The header that sets the cookie, or with `None` removes it.
     pub(crate) fn set(
-        self,
+        &self,
         value: Option<&str>,
         parts: &Parts,
     ) -> AppendHeaders<[(header::HeaderName, String); 1]> {
         let secure = if is_encrypted(parts) { "; Secure" } else { "" };
-        let (name, value) = (self.name(&parts.headers), value.unwrap_or("; Max-Age=0"));
-        AppendHeaders([(header::SET_COOKIE, format!("{name}={value}; {}{secure}", self.1))])
+        // Of two ages, the last one counts.
+        let (value, age) = value.map_or(("", "; Max-Age=0"), |value| (value, ""));
+        let name = self.name(&parts.headers);
+        AppendHeaders([(
+            header::SET_COOKIE,
+            format!("{name}={value}; {}{secure}{age}", self.1),
+        )])
     }
 
-    pub(crate) fn get(self, headers: &HeaderMap) -> Option<&str> {
+    pub(crate) fn get<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
         let lines = headers
             .get_all(header::COOKIE)
             .iter()

@@ -6,6 +6,7 @@
 mod id_token;
 
 use futures_util::future::BoxFuture;
+use oauth2::basic::BasicErrorResponseType::{InvalidClient, UnauthorizedClient};
 use oauth2::basic::{
     BasicErrorResponse, BasicRevocationErrorResponse, BasicTokenIntrospectionResponse, BasicTokenType,
 };
@@ -15,6 +16,7 @@ use oauth2::{
     StandardRevocableToken, StandardTokenResponse, TokenResponse as _, TokenUrl,
 };
 use reqwest::Url;
+use reqwest::header::AUTHORIZATION;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -66,6 +68,9 @@ struct Metadata {
     jwks_uri: String,
     userinfo_endpoint: Option<String>,
     token_endpoint_auth_methods_supported: Option<Vec<String>>,
+    /// Only for advice, so no form of it may fail a login.
+    #[serde(default)]
+    scopes_supported: Value,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -141,6 +146,30 @@ impl<'c> oauth2::AsyncHttpClient<'c> for Provider {
     }
 }
 
+/// Sends a request with the client's secret as it is. The standard wants it escaped in Basic authentication, but
+/// providers such as Glewlwyd do not undo that.
+struct Unescaped<'a>(&'a Provider, &'a str);
+
+impl<'c> oauth2::AsyncHttpClient<'c> for Unescaped<'_> {
+    type Error = Error;
+    type Future = BoxFuture<'c, Result<HttpResponse>>;
+
+    fn call(&'c self, mut request: HttpRequest) -> Self::Future {
+        let Self(provider, secret) = self;
+        Box::pin(async move {
+            let raw = provider.http.post(&provider.issuer);
+            let raw = raw.basic_auth(&provider.client_id, Some(secret)).build()?;
+            if let (Some(header), Some(raw)) = (
+                request.headers_mut().get_mut(AUTHORIZATION),
+                raw.headers().get(AUTHORIZATION),
+            ) {
+                header.clone_from(raw);
+            }
+            provider.call(request).await
+        })
+    }
+}
+
 impl Provider {
     async fn get(&self, url: &str, bearer: Option<&str>) -> Result<Value> {
         let mut request = self
@@ -179,9 +208,16 @@ impl Provider {
             .set_redirect_uri(RedirectUrl::from_url(secure_url(&attempt.redirect_uri)?)))
     }
 
-    /// Checks that the provider's metadata and keys can be read.
-    pub fn test(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.get(&self.discover().await?.jwks_uri, None).await.map(drop) })
+    /// Checks that the provider's metadata and keys can be read. Returns those of `scopes` that are missing from the
+    /// provider's list, if it has one.
+    pub fn test<'a>(&'a self, scopes: &'a [String]) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move {
+            let metadata = self.discover().await?;
+            self.get(&metadata.jwks_uri, None).await?;
+            let listed = metadata.scopes_supported.as_array();
+            let is_unlisted = |scope: &&String| listed.is_some_and(|all| all.iter().all(|one| one != *scope));
+            Ok(scopes.iter().filter(is_unlisted).cloned().collect())
+        })
     }
 
     /// Returns the URL at which the user logs in.
@@ -230,10 +266,18 @@ impl Provider {
             {
                 client = client.set_auth_type(AuthType::RequestBody);
             }
-            let exchange = client
-                .exchange_code(AuthorizationCode::new(code.to_owned()))
-                .set_pkce_verifier(PkceCodeVerifier::new(attempt.verifier.clone()));
-            let tokens = exchange.request_async(self).await.map_err(|error| match error {
+            let exchange = || {
+                client
+                    .exchange_code(AuthorizationCode::new(code.to_owned()))
+                    .set_pkce_verifier(PkceCodeVerifier::new(attempt.verifier.clone()))
+            };
+            let mut result = exchange().request_async(self).await;
+            if let (Err(RequestTokenError::ServerResponse(refusal)), Some(secret)) = (&result, client_secret)
+                && matches!(refusal.error(), InvalidClient | UnauthorizedClient)
+            {
+                result = exchange().request_async(&Unescaped(self, secret)).await;
+            }
+            let tokens = result.map_err(|error| match error {
                 RequestTokenError::ServerResponse(refusal) => Error::Refused(format!(
                     "the provider rejected the code: {:.300}",
                     refusal.to_string()

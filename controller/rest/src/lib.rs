@@ -70,6 +70,10 @@ fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
             handlers::login::PEER_PATH,
             post(handlers::login::record).with_state(Arc::clone(&cluster)),
         )
+        .route(
+            handlers::login::REFUSALS_PATH,
+            post(handlers::login::record_refusal).with_state(Arc::clone(&cluster)),
+        )
         .route(denials::PEER_PATH, post(denials::receive).with_state(cluster))
         .fallback(async |uri: Uri| no_such_path(&uri))
         .method_not_allowed_fallback(method_not_allowed)

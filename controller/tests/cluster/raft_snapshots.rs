@@ -69,6 +69,7 @@ fn action(random: &mut Random, index: u64) -> Action {
                 })
                 .collect(),
             format: VolumeFormat::default(),
+            properties: [].into(),
             checksums: false,
         }),
         1 | 2 => Action::ReplicasObserved(ReplicasObserved {

@@ -31,6 +31,7 @@ async fn volume_overdue_for_a_scrub_is_scrubbed_automatically() {
         },
         min_in_sync: 1,
         placements: pools.iter().map(placement).collect(),
+        properties: [].into(),
         format: stor_catalogue::volume::VolumeFormat::default(),
         checksums: false,
     };

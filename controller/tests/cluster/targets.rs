@@ -285,5 +285,6 @@ async fn secrets_reach_only_the_gateway_and_their_own_route() {
         assert!(page.contains("192.0.2.50/24"), "{page}");
         visible += &page;
     }
+    assert!(visible.contains("read the secrets of target t"));
     assert!(visible.contains("change-target t") && secrets.iter().all(|secret| !visible.contains(secret)));
 }

@@ -122,6 +122,42 @@ async fn test_message_is_signed_and_secrets_stay_hidden() {
     controllers.remove(0).running.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chat_formats_have_no_other_field_and_failures_are_a_health_check() {
+    let (_root, mut controllers) = cluster(1).await;
+    let (client, mut receiver) = (controllers[0].client(), Receiver::start().await);
+    let card = "/attachments/0/content/body/0/inlines/0/text";
+    for (format, fields, text) in [
+        ("text", &["text"][..], "/text"),
+        ("teams", &["attachments", "type"], card),
+    ] {
+        let mut spec = receiver.spec(format);
+        spec.format = from_value(json!(format)).unwrap();
+        assert_eq!(
+            client.send(calls::create_webhook(&spec)).await.unwrap().format,
+            spec.format
+        );
+        client.send(calls::test_webhook(format)).await.unwrap();
+        let (_, body) = receiver.next().await;
+        let mut found: Vec<_> = body.as_object().unwrap().keys().collect();
+        found.sort();
+        assert_eq!(found, fields);
+        let text = body.pointer(text).unwrap().as_str().unwrap();
+        assert!(text.contains("test of webhook"), "{body}");
+    }
+    for (status, expected) in [(500, vec![]), (500, vec!["webhook/text"]), (200, vec![])] {
+        receiver.status.store(status, Ordering::SeqCst);
+        client.send(calls::test_webhook("text")).await.unwrap();
+        let checks = client.status().await.unwrap().checks.into_iter();
+        let failing = checks.filter(|check| check.code == "WEBHOOK_FAILING");
+        assert_eq!(
+            failing.flat_map(|check| check.objects).collect::<Vec<_>>(),
+            expected
+        );
+    }
+    controllers.remove(0).running.stop().await;
+}
+
 /// Restarts the controller with a short delay. Like any new leader, it knows only the catalogue.
 async fn restart(Controller { running, dir, peer }: Controller) -> Controller {
     running.stop().await;

@@ -19,7 +19,7 @@ use super::backup_jobs::{progress, subject};
 use super::snapshots::{creation_time, to_csi_snapshot};
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
-use crate::status_codes::{ignore_not_found, status};
+use crate::status_codes::{ignore_not_found, refusal_status, status};
 use crate::wait::Poller;
 
 impl Controller {
@@ -82,7 +82,7 @@ impl Controller {
                 status(&error).message(),
                 self.tenant
             )),
-            error => status(&error),
+            error => refusal_status(&error),
         };
         if parameters::freeze(&request.parameters)? {
             // The job uses an existing snapshot. A job that would be rejected must not leave one behind.

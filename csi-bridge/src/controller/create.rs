@@ -8,12 +8,14 @@
 
 use std::collections::HashMap;
 
+use stor_api::calls::{self, Call};
 use stor_api::client::{Error, Wish};
 use stor_api::name;
 use stor_api::objects::{
-    BackupJob, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeRequest, VolumeSpec,
-    VolumeState,
+    BackupJob, Limits, RestoreRequest, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeDetails,
+    VolumeRequest, VolumeSpec, VolumeState,
 };
+use stor_api::problem::Problem;
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
 use tokio::time::Instant;
@@ -51,6 +53,10 @@ impl Controller {
             parameters.set_class(class);
         }
         self.resolve(&mut parameters).await?;
+        let usage = usage::properties(&request.volume_capabilities, parameters.mount_options.as_ref());
+        parameters
+            .properties
+            .extend(usage.into_iter().filter(|(_, value)| !value.is_empty()));
         if !parameters.ignored.is_empty() {
             let parameters = parameters.ignored.join(", ");
             tracing::warn!(
@@ -81,10 +87,6 @@ impl Controller {
                 "volume {name} already exists with a size of {actual_bytes} bytes, which does not match the request"
             )));
         }
-        let usage = usage::properties(&request.volume_capabilities, parameters.mount_options.as_ref());
-        parameters
-            .properties
-            .extend(usage.into_iter().filter(|(_, value)| !value.is_empty()));
         let finished = self.finish(&volume, &parameters, attributes.limits).await;
         finished.map_err(|cause| retryable_after_create(&name, cause))?;
         let context = [
@@ -134,7 +136,7 @@ impl Controller {
         until: Instant,
     ) -> Result<(u64, Option<BackupJob>), Status> {
         // The source does not determine the replica count or the placement of the new volume.
-        let restore = |bytes, of| RestoreSpec {
+        let spec = |bytes, of| RestoreSpec {
             name: name.to_owned(),
             size_bytes: (bytes > of).then_some(bytes),
             class: parameters.class.clone(),
@@ -146,6 +148,11 @@ impl Controller {
             spread: parameters.spread.clone(),
             together: parameters.together.clone(),
             min_in_sync: parameters.min_in_sync,
+        };
+        let restore = |bytes, of| {
+            let mut request = RestoreRequest::from(spec(bytes, of));
+            request.properties = parameters.claim();
+            request
         };
         let range = range.as_ref();
         let source = request.volume_content_source.as_ref();
@@ -165,38 +172,25 @@ impl Controller {
             }
             Some(Some(Source::Snapshot(of))) => {
                 if let Some(backup) = BackupId::parse(&of.snapshot_id) {
-                    let (job, bytes) = self
-                        .restore_job(backup, name, range, parameters.encrypted, restore)
-                        .await?;
+                    let (job, bytes) = self.restore_job(backup, name, range, parameters, restore).await?;
                     return Ok((bytes, Some(job)));
                 }
                 let snapshot = self.snapshot(&of.snapshot_id).await?;
-                self.check_source_volume(&snapshot.volume, parameters.encrypted)
-                    .await?;
+                self.check_source_volume(&snapshot.volume, parameters).await?;
                 let bytes = at_least(range, snapshot.size_bytes)?;
-                let result = self
-                    .client()
-                    .restore(
-                        &snapshot.volume,
-                        &snapshot.name,
-                        &restore(bytes, snapshot.size_bytes),
-                    )
-                    .await;
-                result.map_err(|error| status(&error))?;
+                let call = |spec: &RestoreRequest| calls::restore(&snapshot.volume, &snapshot.name, spec);
+                self.send_copy(restore(bytes, snapshot.size_bytes), call).await?;
                 bytes
             }
             Some(Some(Source::Volume(of))) => {
                 let from = self.volume(&of.volume_id).await?;
-                self.check_source_volume(&from.name, parameters.encrypted).await?;
+                self.check_source_volume(&from.name, parameters).await?;
                 let bytes = at_least(range, from.size_bytes)?;
                 if !self.is_being_cloned(&from.name, name).await? {
                     self.check_placement(name, bytes, parameters).await?;
                 }
-                let result = self
-                    .client()
-                    .clone_volume(&from.name, &restore(bytes, from.size_bytes))
-                    .await;
-                result.map_err(|error| status(&error))?;
+                let call = |spec: &RestoreRequest| calls::clone_volume(&from.name, spec);
+                self.send_copy(restore(bytes, from.size_bytes), call).await?;
                 self.wait_for_clone(&from.name, name, until).await?;
                 bytes
             }
@@ -215,11 +209,39 @@ impl Controller {
         let mut request = VolumeRequest::from(self.spec(name, bytes, parameters, zone));
         request.sector_size = parameters.sector_size;
         request.checksums = parameters.checksums;
+        request.properties = parameters.claim();
         if parameters.encrypted {
             return self.create_encrypted(request, secret).await;
         }
-        let result = self.client().create_volume_with(&request).await;
-        result.map(drop).map_err(|error| status(&error))
+        self.send_new(request).await.map(drop)
+    }
+
+    pub(super) async fn send_new(&self, mut request: VolumeRequest) -> Result<VolumeDetails, Status> {
+        let with_properties = calls::create_volume(&request);
+        request.properties.clear();
+        self.send_either(with_properties, calls::create_volume(&request))
+            .await
+    }
+
+    pub(super) async fn send_copy<R>(
+        &self,
+        mut request: RestoreRequest,
+        call: impl Fn(&RestoreRequest) -> Call<R>,
+    ) -> Result<R, Status> {
+        let with_properties = call(&request);
+        request.properties.clear();
+        self.send_either(with_properties, call(&request)).await
+    }
+
+    /// A cluster of release 0.3.0 refuses the properties of a new volume, and gets them only in [`Self::finish`].
+    async fn send_either<R>(&self, with_properties: Call<R>, without: Call<R>) -> Result<R, Status> {
+        let result = match self.client().send(with_properties).await {
+            Err(error) if error.problem().is_some_and(Problem::needs_upgrade) => {
+                self.client().send(without).await
+            }
+            result => result,
+        };
+        result.map_err(|error| status(&error))
     }
 
     fn spec(&self, name: &str, bytes: u64, parameters: &Parameters, zone: Option<&String>) -> VolumeSpec {
@@ -314,8 +336,7 @@ impl Controller {
         }
     }
 
-    /// Applies the settings that the create request cannot carry: rate limits, and the properties that
-    /// identify the claim and the schedule.
+    /// Applies the settings that the create request cannot carry: rate limits, and the other properties.
     async fn finish(&self, volume: &Volume, parameters: &Parameters, limits: Limits) -> Result<(), Status> {
         let missing = |(key, value): (&String, &String)| volume.properties.get(key) != Some(value);
         if parameters.properties.iter().any(missing) {

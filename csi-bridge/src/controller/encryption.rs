@@ -9,7 +9,6 @@ use tonic::Status;
 
 use super::Controller;
 use crate::key_secret;
-use crate::status_codes::status;
 
 /// Allows one key derivation at a time, because each takes 32 MiB of the pod's memory.
 static DERIVATION: Semaphore = Semaphore::const_new(1);
@@ -28,8 +27,7 @@ impl Controller {
         let wrapping = passphrase.clone();
         let wrapped = derive(move || DataKey::generate()?.wrap(&wrapping)).await;
         request.wrapped_key = Some(wrapped.map_err(|error| Status::unavailable(error.to_string()))?);
-        let volume = self.client().create_volume_with(&request).await;
-        let volume = volume.map_err(|error| status(&error))?;
+        let volume = self.send_new(request.clone()).await?;
         if volume.wrapped_key == request.wrapped_key {
             return Ok(());
         }
@@ -41,28 +39,6 @@ impl Controller {
                 volume.name
             ))
         })
-    }
-
-    /// Calls [`check_source`] for a volume, or for the snapshots of a volume.
-    pub(super) async fn check_source_volume(&self, volume: &str, encrypted: bool) -> Result<(), Status> {
-        let details = self.client().volume_details(volume).await;
-        let details = details.map_err(|error| status(&error))?;
-        check_source(details.encrypted, encrypted)
-    }
-}
-
-/// Rejects a clone or a restore whose StorageClass disagrees with its source. The data is copied as it is stored.
-pub(super) fn check_source(source_encrypted: bool, class_encrypted: bool) -> Result<(), Status> {
-    match (source_encrypted, class_encrypted) {
-        (false, true) => Err(Status::invalid_argument(
-            "the StorageClass is encrypted, but the source is not, and a copy cannot change that; create an \
-             empty claim and copy the data in a pod",
-        )),
-        (true, false) => Err(Status::invalid_argument(
-            "the source is encrypted, but the StorageClass is not; use a class with `encrypted: \"true\"` and the \
-             Secret of the source",
-        )),
-        _ => Ok(()),
     }
 }
 

@@ -28,6 +28,7 @@ mod restore;
 mod schedule;
 mod snapshot_metadata;
 mod snapshots;
+mod source;
 mod usage;
 mod volume_size;
 mod volumes;

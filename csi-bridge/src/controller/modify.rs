@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::Controller;
 use super::parameters::Attributes;
+use crate::status_codes::refusal_status;
 
 impl Controller {
     pub(super) async fn modify(&self, id: &str, given: &HashMap<String, String>) -> Result<(), Status> {
@@ -42,7 +43,8 @@ impl Controller {
     /// Kubernetes cannot ask anybody, so the consequences of a change go to the log.
     async fn change_and_warn(&self, id: &str, change: &VolumeChange) -> Result<(), Status> {
         let plan = self.client().send(calls::change_volume(id, change).plan()).await;
-        self.change(id, change).await?;
+        let changed = self.client().change_volume(id, change).await;
+        changed.map_err(|error| refusal_status(&error))?;
         for risk in plan.iter().flat_map(PlanDetails::risks) {
             tracing::warn!(volume = id, consequence = risk.kind.word(), "{}", risk.message);
         }

@@ -13,6 +13,8 @@ use tonic::Status;
 
 use super::names;
 
+const CLAIM_PROPERTIES: [&str; 3] = [NAMESPACE, CLAIM, VOLUME];
+
 /// Replica count used when none is specified.
 pub(super) const DEFAULT_REPLICAS: u8 = 2;
 /// Optional prefix of LINSTOR's parameter names.
@@ -106,13 +108,28 @@ impl Parameters {
             && self.tags.iter().all(|tag| pool.tags.contains(tag))
     }
 
+    /// The properties that name the claim. The request that creates the volume has them, so that a volume which
+    /// Kubernetes forgets can be traced.
+    pub(super) fn claim(&self) -> BTreeMap<String, String> {
+        let mut properties = self.properties.clone();
+        properties.retain(|key, _| CLAIM_PROPERTIES.contains(&key.as_str()));
+        properties
+    }
+
     /// Whether the last step of `CreateVolume` has set the properties of the volume, which may then be in use.
     pub(super) fn was_applied_to(&self, volume: &Volume) -> bool {
         // A restored volume inherits these from its backup.
         let inherited = [LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY];
+        let is_late = |key: &&String| {
+            !inherited
+                .iter()
+                .chain(&CLAIM_PROPERTIES)
+                .any(|early| early == key)
+        };
         self.properties
             .keys()
-            .any(|key| !inherited.contains(&key.as_str()) && volume.properties.contains_key(key))
+            .filter(is_late)
+            .any(|key| volume.properties.contains_key(key))
     }
 
     pub(super) fn set_locality(&mut self, locality: Locality) {

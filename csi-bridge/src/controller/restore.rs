@@ -1,16 +1,16 @@
 //! Volumes that are restored from backups. A restore usually takes longer than one `CreateVolume` call, so
 //! each call continues to wait for the job of the previous one.
 
-use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreSpec};
-use stor_api::size;
+use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreRequest};
+use stor_api::{calls, size};
 use stor_proto::csi;
 use tonic::{Code, Status};
 
 use super::Controller;
 use super::backup_id::BackupId;
-use super::encryption::check_source;
+use super::parameters::Parameters;
+use super::source::check_source;
 use super::volume_size::{at_least, bytes};
-use crate::status_codes::status;
 
 impl Controller {
     /// Returns the job that restores a backup to the volume `name`, and the minimum size of that volume.
@@ -20,8 +20,8 @@ impl Controller {
         id: BackupId<'_>,
         name: &str,
         range: Option<&csi::CapacityRange>,
-        encrypted: bool,
-        spec: impl Fn(u64, u64) -> RestoreSpec,
+        parameters: &Parameters,
+        spec: impl Fn(u64, u64) -> RestoreRequest,
     ) -> Result<(BackupJob, u64), Status> {
         let jobs = self.jobs(None).await?;
         // The remote is not consulted once the volume exists. A final error from it would leak the volume.
@@ -32,14 +32,12 @@ impl Controller {
             }
         }
         let backup = self.backup(id).await?.ok_or_else(|| self.backup_not_found(id))?;
-        check_source(backup.wrapped_key.is_some(), encrypted)?;
+        check_source(backup.wrapped_key.is_some(), &backup.properties, parameters)?;
         let bytes = at_least(range, backup.size_bytes)?;
         let spec = spec(bytes, backup.size_bytes);
-        let started = self
-            .client()
-            .restore_backup(id.of_tenant(&self.tenant), &spec)
-            .await;
-        Ok((started.map_err(|error| status(&error))?, bytes))
+        let backup = id.of_tenant(&self.tenant);
+        let call = |spec: &RestoreRequest| calls::restore_backup_with(backup, spec);
+        Ok((self.send_copy(spec, call).await?, bytes))
     }
 
     /// The error for a backup that does not exist or is not visible.

@@ -11,7 +11,7 @@ use super::backup_id::BackupId;
 use super::volumes::page;
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
-use crate::status_codes::{ignore_not_found, status};
+use crate::status_codes::{ignore_not_found, refusal_status, status};
 use crate::wait::Poller;
 
 impl Controller {
@@ -103,7 +103,7 @@ impl Controller {
             .map_or_else(String::new, |one| names::snapshot_id(&one.volume, &one.name));
         let spec = SnapshotsRequest::new(snapshots, freeze);
         let begun = self.client().send(calls::request_snapshots(&spec)).await;
-        begun.map_err(|error| status(&error))?;
+        begun.map_err(|error| refusal_status(&error))?;
         let mut poller = Poller::new(until, format!("snapshot {id}"));
         loop {
             let mut created = Vec::new();
@@ -119,12 +119,16 @@ impl Controller {
                 match found.state {
                     SnapshotState::Ready => created.push(found),
                     SnapshotState::Creating => pending_reason = Some(found.reason),
-                    // A retry with the same name creates the snapshot again.
+                    // A failure leaves nothing behind, and a retry with the same name creates the snapshot again.
                     SnapshotState::Failed | SnapshotState::Deleting => {
-                        return Err(Status::aborted(format!(
-                            "cannot create snapshot {id}: {}",
-                            found.reason
-                        )));
+                        let code = match found.state {
+                            SnapshotState::Failed => Code::Internal,
+                            _ => Code::Aborted,
+                        };
+                        return Err(Status::new(
+                            code,
+                            format!("cannot create snapshot {id}: {}", found.reason),
+                        ));
                     }
                 }
             }

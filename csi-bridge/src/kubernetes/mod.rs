@@ -21,7 +21,7 @@ pub(crate) struct Cluster {
     pub(crate) client: Client,
     pub(crate) election: Election,
     pub(crate) driver: String,
-    tenant: String,
+    pub(crate) tenant: String,
     nodes: watch::Sender<Summaries>,
 }
 

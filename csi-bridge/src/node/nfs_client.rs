@@ -62,9 +62,10 @@ impl Share {
         } else {
             (address.to_string(), "tcp")
         };
+        // With 4.2, `ls -l` lists extended attributes, and Ganesha then waits for ever on a named pipe.
         // With a new source port, a reconnect escapes the connection tracking entry that leads to a dead server.
         let mut options = vec![format!(
-            "vers=4.2,hard,noresvport,proto={protocol},addr={address},port={port}"
+            "vers=4.1,hard,noresvport,proto={protocol},addr={address},port={port}"
         )];
         options.extend(MountOptions::of(&mount.flags)?.client);
         Ok(Some(Self {
@@ -83,7 +84,7 @@ impl Share {
         use rustix::io::Errno;
         let remedy = match Errno::from_io_error(error) {
             Some(Errno::NODEV | Errno::PROTONOSUPPORT) => {
-                "the node's kernel needs the NFS 4.2 client (module nfsv4)"
+                "the node's kernel needs the NFS 4.1 client (module nfsv4)"
             }
             _ => "check the mount options, and see the node's kernel log",
         };
@@ -262,7 +263,7 @@ mod tests {
         );
         assert_eq!(
             found.options,
-            "vers=4.2,hard,noresvport,proto=tcp6,addr=fd00::1,port=2049,nconnect=2"
+            "vers=4.1,hard,noresvport,proto=tcp6,addr=fd00::1,port=2049,nconnect=2"
         );
     }
 }

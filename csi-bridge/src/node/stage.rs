@@ -247,8 +247,8 @@ impl Node {
             return match found {
                 Some(found) if found.kind == requested.kind => Ok(found.kind),
                 Some(found) => Err(Status::failed_precondition(format!(
-                    "volume {volume} contains an {} file system, but {} was requested: the volume was left \
-                     unchanged",
+                    "volume {volume} contains an {0} file system, but {1} was requested: the volume was left \
+                     unchanged; use a StorageClass or a PersistentVolume with the fsType {0}",
                     found.kind, requested.kind
                 ))),
                 None => Err(Status::failed_precondition(format!(

@@ -47,7 +47,9 @@ pub use format::{
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
-pub use login::{GroupMapping, Login, LoginMethods, LoginRequest, OidcSettings, Session};
+pub use login::{
+    GroupMapping, Login, LoginMethods, LoginRequest, MappingsChange, OidcClient, OidcSettings, Session,
+};
 pub use mirror::{
     Drill, DrillSpec, Mirror, MirrorGroup, MirrorGroupMember, MirrorGroupSpec, MirrorSpec, MirrorState,
     MirrorSwitch, MirrorsSwitched,
@@ -78,7 +80,7 @@ pub use volume::{
     PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,
     TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec, VolumeState,
 };
-pub use webhook::{Webhook, WebhookDelivery, WebhookSpec};
+pub use webhook::{Webhook, WebhookDelivery, WebhookFormat, WebhookSpec};
 
 /// A page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

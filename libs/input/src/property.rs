@@ -29,6 +29,17 @@ pub fn normalize(properties: &BTreeMap<String, String>) -> Result<BTreeMap<Strin
     to_map(properties.iter().flat_map(|(key, value)| split(key, value)))
 }
 
+/// The inverse of [`normalize`], for properties that are already parsed. The controller normalizes those of a node
+/// and of a selector, and would split a value such as `ro,uid=0`.
+pub fn escape(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    for (key, value) in &mut properties {
+        if split(key, value) != [(key.clone(), value.clone())] {
+            *value = value.replace(',', r"\,");
+        }
+    }
+    properties
+}
+
 /// Collects properties. A key that occurs twice is an error, because the intended value is unknown.
 pub fn to_map(
     pairs: impl IntoIterator<Item = (String, String)>,
@@ -115,6 +126,13 @@ mod tests {
 
     proptest! {
         #![proptest_config(crate::tests::seeded())]
+
+        #[test]
+        fn escaped_properties_survive_the_controller(
+            map in prop::collection::btree_map("[a-z]{1,3}", r"[a=,\\]{0,6}a", 1..4),
+        ) {
+            prop_assert_eq!(normalize(&escape(map.clone())), Ok(map));
+        }
 
         #[test]
         fn a_joined_list_parses_to_its_parts(

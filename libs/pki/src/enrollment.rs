@@ -84,6 +84,28 @@ pub async fn join(
     timeout: Duration,
 ) -> Result<Credentials, JoinError> {
     let request = join_request(token, identity, &key.public()?, hosts);
+    send_join(controllers, (token, identity, key), request, timeout).await
+}
+
+/// Like [`join`], for a node that replaces its key `current`. It may do so while it is online.
+pub async fn rejoin(
+    controllers: &[String],
+    token: &JoinToken,
+    identity: &Identity,
+    (key, current): (&PrivateKey, &PublicKey),
+    timeout: Duration,
+) -> Result<Credentials, JoinError> {
+    let mut request = join_request(token, identity, &key.public()?, &[]);
+    request.current_key = Some(current.to_bytes());
+    send_join(controllers, (token, identity, key), request, timeout).await
+}
+
+async fn send_join(
+    controllers: &[String],
+    (token, identity, key): (&JoinToken, &Identity, &PrivateKey),
+    request: proto::JoinRequest,
+    timeout: Duration,
+) -> Result<Credentials, JoinError> {
     let connector = Connector::pinned(token.pin)?;
     let response = call_leader(controllers, &connector, timeout, &Call::Join(request))
         .await
@@ -122,6 +144,7 @@ fn join_request(
         name: identity.name.clone(),
         key: key.to_bytes(),
         hosts: hosts.to_vec(),
+        current_key: Some(Vec::new()),
     }
 }
 

@@ -42,7 +42,7 @@ pub use connect::Connector;
 pub use credentials::{Credentials, CredentialsError, PrivateKey, TrustError, certificate_from_pem};
 pub use data_stream::DataStream;
 pub use data_tls::{Wire, data_name, node_of};
-pub use enrollment::{JoinError, enrollment_status, fetch_ca, join, renew};
+pub use enrollment::{JoinError, enrollment_status, fetch_ca, join, rejoin, renew};
 pub use identity::{Identity, Role};
 pub use peer_identity::{Caller, KeyId};
 pub use preauth_limit::network;

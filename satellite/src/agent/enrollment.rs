@@ -134,7 +134,7 @@ impl CredentialFiles {
     pub async fn join_first(&self, options: &Options) -> Result<Trust, EnrollmentError> {
         let token = Self::require_token(options)?;
         loop {
-            match self.join(options, &token, JOIN_TIMEOUT).await {
+            match self.join(options, &token, None).await {
                 Err(EnrollmentError::Join(error @ JoinError::Unreachable { .. })) => {
                     tracing::warn!(%error, "cannot join the cluster yet; retrying");
                 }
@@ -165,11 +165,18 @@ impl CredentialFiles {
         &self,
         options: &Options,
         token: &JoinToken,
-        timeout: Duration,
+        current: Option<&Trust>,
     ) -> Result<Credentials, EnrollmentError> {
         let key = PrivateKey::open(&self.key)?;
         let identity = Identity::node(&options.node);
-        let credentials = stor_pki::join(&options.controllers, token, &identity, &key, &[], timeout).await?;
+        let controllers = &options.controllers;
+        let credentials = match current {
+            Some(trust) => {
+                let current = trust.credentials().public_key()?;
+                stor_pki::rejoin(controllers, token, &identity, (&key, &current), JOIN_TIMEOUT).await?
+            }
+            None => stor_pki::join(controllers, token, &identity, &key, &[], JOIN_TIMEOUT).await?,
+        };
         credentials.store(&self.identity)?;
         state_file::replace(&self.joined, token.id.to_string().as_bytes())?;
         // The next token must be used with a new key, so that a copy of this key is invalid after a rejoin.
@@ -245,7 +252,7 @@ impl CredentialFiles {
 
     /// Joins with a new key and starts using it. Returns whether that succeeded.
     async fn replace_key(&self, options: &Options, trust: &Trust, token: &JoinToken) -> bool {
-        let joined = match self.join(options, token, JOIN_TIMEOUT).await {
+        let joined = match self.join(options, token, Some(trust)).await {
             Ok(credentials) => trust.replace(credentials).map_err(EnrollmentError::from),
             Err(error) => Err(error),
         };

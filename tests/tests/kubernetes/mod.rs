@@ -23,6 +23,7 @@ mod node_lifecycle;
 mod outages;
 mod placement;
 mod read_only;
+mod refusals;
 mod sanity;
 mod storage_classes;
 mod virtual_machine;

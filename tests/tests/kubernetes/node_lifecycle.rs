@@ -17,19 +17,21 @@ use super::with_mounts;
 /// A Kubernetes node's satellite, with its files in the directory of `home`.
 struct Machine<'a> {
     home: &'a Cluster,
+    prefix: &'static str,
     satellite: Option<Child>,
 }
 
 impl<'a> Machine<'a> {
-    fn new(home: &'a Cluster) -> Self {
+    fn new(home: &'a Cluster, prefix: &'static str) -> Self {
         Self {
             home,
+            prefix,
             satellite: None,
         }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.home.dir().join(format!("w.{name}"))
+        self.home.dir().join(format!("{}.{name}", self.prefix))
     }
 
     /// Runs a `storctl` command that prints Helm values, and gives their join token to the machine.
@@ -105,7 +107,7 @@ fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
 
 /// Creates tenant `a` with volume `db`, and starts node `a.w`.
 fn first_installation(cluster: &Cluster) -> anyhow::Result<(Machine<'_>, Volume<'_>)> {
-    let mut machine = Machine::new(cluster);
+    let mut machine = Machine::new(cluster, "w");
     machine.install(cluster, "tenant create a --kubernetes")?;
     machine.start(cluster, "a.w", true)?;
     cluster.wait_node("a.w", NodeState::Online)?;
@@ -169,6 +171,45 @@ fn deleted_node_returns_only_with_a_valid_token() -> anyhow::Result<()> {
         ensure!(machine.identity()? == identity);
         machine.install(cluster, "tenant helm-values a")?;
         cluster.wait_node("a.w", NodeState::Online)
+    })
+}
+
+#[test]
+fn second_cluster_with_the_same_values_takes_over_no_node() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let (mut first, volume) = first_installation(cluster)?;
+        volume.attach("a.w", "socket", false)?;
+        let mut second = Machine::new(cluster, "x");
+        fs::copy(first.path("token"), second.path("token"))?;
+        second.start(cluster, "a.w", true)?;
+        ensure!(cluster.wait_check("NODE_DUPLICATE")?.objects == ["node/a.w"]);
+        second.wait_log("another machine runs as node a.w")?;
+
+        // Nor does it slip in while the node restarts. Its log has a line for each series of attempts.
+        first.stop()?;
+        cluster.wait_node("a.w", NodeState::Offline)?;
+        second.start(cluster, "a.w", true)?;
+        second.wait_log("another machine runs as node a.w")?;
+        first.start(cluster, "a.w", true)?;
+        cluster.wait_node("a.w", NodeState::Online)?;
+        ensure!(second.identity().is_err());
+        second.stop()?;
+
+        // The node itself may change its token while it is online.
+        let identity = first.identity()?;
+        first.install(cluster, "tenant helm-values a")?;
+        first.start(cluster, "a.w", true)?;
+        wait::until(wait::LONG, "the node has a new key", || {
+            Ok(first.identity()? != identity)
+        })?;
+        cluster.wait_node("a.w", NodeState::Online)?;
+
+        // A reinstalled machine joins as soon as its predecessor is silent.
+        let mut reinstalled = Machine::new(cluster, "y");
+        fs::copy(first.path("token"), reinstalled.path("token"))?;
+        first.stop()?;
+        reinstalled.start(cluster, "a.w", true)?;
+        reinstalled.wait_log("the node joined the cluster")
     })
 }
 

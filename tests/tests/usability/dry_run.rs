@@ -120,6 +120,8 @@ controller transfer-leader c1
 controller token c1
 token renew --token-file {dir}/key
 oidc set --issuer https://127.0.0.1:9 --client-id stor --map storage=admin
+oidc map staff=viewer
+oidc unmap staff
 oidc delete
 session delete --user ann";
 

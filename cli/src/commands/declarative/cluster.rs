@@ -131,6 +131,13 @@ pub(super) fn convert(kind: Kind, item: &Value) -> Object {
             }
             _ => {}
         }
+        if matches!(
+            (kind, field.name),
+            (Kind::Node, "properties") | (Kind::Schedule, "selector")
+        ) && let Ok(stored) = serde_json::from_value(value.clone())
+        {
+            value = serde_json::json!(stor_input::property::escape(stored));
+        }
         object.values.insert(field.name, value);
     }
     let has_property = |prefix: &str| {

@@ -247,7 +247,9 @@ fn normalize_properties(object: &mut Object, field: &'static str) -> Result<(), 
         serde_json::from_value(object.get(field).clone()).unwrap_or_default();
     let normal =
         stor_input::property::normalize(&given).map_err(|error| object.error(field, &error.to_string()))?;
-    object.values.insert(field, serde_json::json!(normal));
+    object
+        .values
+        .insert(field, serde_json::json!(stor_input::property::escape(normal)));
     Ok(())
 }
 

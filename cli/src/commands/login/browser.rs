@@ -26,14 +26,14 @@ const MAX_CONNECTIONS: usize = 16;
 const RESPONSE: &[u8] = b"HTTP/1.0 200 OK\r\nContent-Type: text/plain\r\n\r\nClose this page. storctl shows the result of the login.\n";
 
 /// Returns the secret of a new session.
-pub(super) async fn log_in(client: &Client, port: u16) -> Result<AccessToken, Failure> {
+pub(super) async fn log_in(client: &Client, host: &str, port: u16) -> Result<AccessToken, Failure> {
     let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(|error| {
         Failure::failed(format!("cannot listen on port {port}: {error}"))
             .help("choose another one that the provider allows with --callback-port")
     })?;
     let mut request = LoginRequest::default();
     request.verifier = stor_pki::nonce().map_err(|error| Failure::failed(error.to_string()))?;
-    request.redirect_uri = format!("http://{}/callback", listener.local_addr()?);
+    request.redirect_uri = format!("http://{host}:{}/callback", listener.local_addr()?.port());
     let url = client
         .send(calls::log_in(&request))
         .await?

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use stor_api::calls;
-use stor_api::objects::{GroupMapping, OidcSettings, TokenRole};
+use stor_api::objects::{GroupMapping, MappingsChange, OidcSettings, TokenRole};
 use stor_input::text::{self, printable};
 
 use crate::context::Context;
@@ -14,8 +14,20 @@ use crate::output::Done;
 /// Subcommands of `storctl oidc`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OidcVerb {
-    /// Replace all settings of the provider; a change ends the sessions of its users
+    /// Replace the settings of the provider; a change ends the sessions of its users
     Set(Box<SetArgs>),
+    /// Give groups a role, and keep the other settings
+    Map {
+        /// The role is admin, operator, viewer or tenant:NAME
+        #[arg(required = true, value_name = "GROUP=ROLE", value_parser = mapping)]
+        mappings: Vec<GroupMapping>,
+    },
+    /// Take the role from groups, and keep the other settings
+    Unmap {
+        /// Groups, as the provider names them
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+    },
     /// Show the settings, without the client's secret
     Show,
     /// Remove the provider and end the sessions of its users
@@ -31,9 +43,12 @@ pub(crate) struct SetArgs {
     /// ID of the client that you have registered with the provider
     #[arg(long, value_name = "ID")]
     client_id: String,
-    /// File with the client's secret [default: a public client]
+    /// File with the client's secret [default: the stored one, if the issuer and the client stay the same]
     #[arg(long, value_name = "FILE")]
     client_secret_file: Option<PathBuf>,
+    /// Remove the stored secret
+    #[arg(long, conflicts_with = "client_secret_file")]
+    public_client: bool,
     /// PEM certificates to verify the provider against [default: those of the system]
     #[arg(long, value_name = "FILE")]
     issuer_ca_file: Option<PathBuf>,
@@ -87,8 +102,17 @@ fn read(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
 /// Runs a `storctl oidc` subcommand.
 pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure> {
     let (client, out) = (&context.client, &context.out);
-    match verb {
-        OidcVerb::Show => out.object(&client.send(calls::oidc()).await?, describe),
+    let mut change = MappingsChange::default();
+    let settings = match verb {
+        OidcVerb::Show => client.send(calls::oidc()).await?,
+        OidcVerb::Map { mappings } => {
+            change.map = mappings;
+            context.send(calls::change_mappings(&change)).await?
+        }
+        OidcVerb::Unmap { groups } => {
+            change.unmap = groups.iter().map(|group| group.trim().to_owned()).collect();
+            context.send(calls::change_mappings(&change)).await?
+        }
         OidcVerb::Set(args) => {
             let mut new = OidcSettings::default();
             (new.issuer, new.client_id, new.mappings, new.scopes) =
@@ -97,7 +121,14 @@ pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure
                 (args.groups_claim, args.name_claim, args.session_lifetime);
             (new.client_secret, new.ca_certificates) =
                 (read(args.client_secret_file)?, read(args.issuer_ca_file)?);
-            out.object(&context.send(calls::set_oidc(&new)).await?, describe)
+            if new.client_secret.as_deref() == Some("") {
+                return Err(
+                    Failure::new(Exit::Usage, "the file with the client's secret is empty")
+                        .help("for a client without a secret, pass --public-client"),
+                );
+            }
+            new.client_secret = new.client_secret.or(args.public_client.then(String::new));
+            context.send(calls::set_oidc(&new)).await?
         }
         OidcVerb::Delete => {
             let request = context.prepare(calls::delete_oidc()).await?;
@@ -105,18 +136,27 @@ pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure
                 .confirm_plan("Only API tokens will work.", "storctl oidc delete")
                 .await?;
             request.send().await?;
-            out.done(
+            return out.done(
                 &Done::new("oidc", "provider", "deleted"),
                 "the OpenID provider was removed",
-            )
+            );
         }
-    }
+    };
+    // A controller of release 0.3.0 does not tell.
+    let has_secret = client
+        .send(calls::oidc_client())
+        .await
+        .ok()
+        .map(|one| one.has_secret);
+    out.object(&settings, |settings| describe(settings, has_secret))
 }
 
-fn describe(settings: &OidcSettings) -> String {
+fn describe(settings: &OidcSettings, has_secret: Option<bool>) -> String {
+    let secret = has_secret.map_or("unknown", |is_stored| if is_stored { "stored" } else { "none" });
     let mut rows = vec![
         ("Issuer", settings.issuer.clone()),
         ("Client ID", settings.client_id.clone()),
+        ("Client secret", secret.to_owned()),
         ("Scopes", settings.scopes.join(",")),
         ("Name claim", settings.name_claim.clone().unwrap_or_default()),
         ("Groups claim", settings.groups_claim.clone().unwrap_or_default()),

@@ -21,7 +21,7 @@ pub(crate) enum SessionVerb {
         /// Session ID
         #[arg(required_unless_present = "user", conflicts_with = "user", value_parser = parse::existing)]
         id: Option<String>,
-        /// Revoke all sessions of this user
+        /// Revoke all sessions of this user, by name or unverified address
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
@@ -62,7 +62,7 @@ fn table(sessions: &[Session]) -> Table {
         table.row(
             [
                 one.id.as_str(),
-                &one.user,
+                &one.label(),
                 &one.role,
                 tenant,
                 &one.kind,

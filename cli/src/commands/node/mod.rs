@@ -126,7 +126,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             } else {
                 NodeKind::Storage
             };
-            let properties = parse::properties(property)?;
+            let properties = parse::escaped_properties(property)?;
             create(
                 context,
                 &NodeSpec {
@@ -168,7 +168,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             address,
         } => {
             let mut update = NodeUpdate::default();
-            (update.properties, update.address) = (parse::properties(property)?, address);
+            (update.properties, update.address) = (parse::escaped_properties(property)?, address);
             set(context, &name, &update).await
         }
         NodeVerb::Check(args) => check::run(context, args).await,

@@ -76,7 +76,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     change.keep_daily = args.keep_daily;
     change.keep_weekly = args.keep_weekly;
     change.keep_monthly = args.keep_monthly;
-    change.selector = parse::properties(args.selector)?;
+    change.selector = parse::escaped_properties(args.selector)?;
     change.freeze = parse::toggle(args.freeze, args.no_freeze);
     change.group = parse::toggle(args.group, args.no_group);
     if context.asks() && keeps_less(&context.client.schedule(name).await?, &change) {

@@ -97,6 +97,9 @@ pub(super) fn describe(Described { target, secrets }: &Described) -> String {
             text.extend(["  ", &line, "\n"]);
         }
     }
+    if let Some(advice) = target.connect_advice() {
+        text.extend(["\n", advice, "\n"]);
+    }
     text
 }
 
@@ -121,6 +124,11 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("noop_out_interval' -v 2\n"), "{text}");
+        assert!(text.contains("-n node.startup -v automatic\n"), "{text}");
+        assert!(
+            text.contains("static target") && text.contains("iscsid.conf"),
+            "{text}"
+        );
         described.target.protocol = TargetProtocol::NvmeTcp;
         described.secrets = Some([("host".into(), Secret("key".into()))].into());
         let text = describe(&described);
@@ -128,6 +136,9 @@ mod tests {
             text.contains("nvme connect -t tcp -a 2001:db8::5 -s 7 -n t --hostnqn=host "),
             "{text}"
         );
-        assert!(text.ends_with(" --dhchap-secret=key\n"), "{text}");
+        assert!(
+            text.contains(" --dhchap-secret=key\n") && text.contains("systemd unit"),
+            "{text}"
+        );
     }
 }

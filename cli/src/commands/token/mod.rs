@@ -212,8 +212,15 @@ fn table(tokens: &[TokenDetails]) -> Table {
         Column::left("CREATED"),
         Column::left("EXPIRES"),
         Column::optional("NETWORKS"),
+        Column::optional("CREATOR"),
     ]);
-    for TokenDetails { token, networks, .. } in tokens {
+    for TokenDetails {
+        token,
+        networks,
+        creator,
+        ..
+    } in tokens
+    {
         let expires = token
             .expires_at
             .as_deref()
@@ -225,6 +232,7 @@ fn table(tokens: &[TokenDetails]) -> Table {
             short_time(&token.created).into(),
             expires.into(),
             networks.join(", ").into(),
+            creator.clone().unwrap_or_default().into(),
         ]);
     }
     table

@@ -6,27 +6,28 @@ use sqlx::{FromRow, Row, SqliteConnection};
 
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Loading, json, query, statements, words};
-use crate::feature_version::SOURCE_NETWORKS;
+use crate::feature_version::{INTEGRATIONS, SOURCE_NETWORKS};
 use crate::outcome::{Kind, Object, Outcome};
 
 /// Maximum number of API tokens. An invalid token causes a scan of all of them.
 const MAX_API_TOKENS: u64 = 10_000;
 
 statements! {
-    API_TOKENS = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+    API_TOKENS = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.creator, t.revision, \
         (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
         FROM api_tokens t WHERE t.name > ? ORDER BY t.name LIMIT ?";
-    API_TOKEN = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+    API_TOKEN = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.creator, t.revision, \
         (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
         FROM api_tokens t WHERE t.name = ?";
-    API_TOKEN_BY_ID = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+    API_TOKEN_BY_ID = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.creator, t.revision, \
         (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
         FROM api_tokens t WHERE t.id = ?";
     SOURCE_NETWORK_TOKEN = "SELECT token FROM source_networks WHERE network = ?";
     ADD_SOURCE_NETWORK = "INSERT INTO source_networks (network, token) VALUES (?, ?) ON CONFLICT DO NOTHING";
     COUNT_API_TOKENS = "SELECT COUNT(*) FROM api_tokens";
-    ADD_API_TOKEN = "INSERT INTO api_tokens (name, id, secret, role, created, expires, tenant, authority, revision) \
-        VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    ADD_API_TOKEN = "INSERT INTO api_tokens (name, id, secret, role, created, expires, tenant, authority, creator, \
+        revision) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    TOKENS_OF_CREATOR = "SELECT name FROM api_tokens WHERE lower(creator) = lower(?) ORDER BY name";
     RENEW_API_TOKEN = "UPDATE api_tokens SET authority = ?1 WHERE name = ?2 AND authority IS NOT ?1";
     DELETE_API_TOKEN = "DELETE FROM api_tokens WHERE name = ?";
 }
@@ -92,6 +93,8 @@ pub struct ApiToken {
     pub tenant: Option<String>,
     /// The source networks.
     pub networks: Vec<String>,
+    /// The actor that created the token, as the audit log names it. `None` before feature version [`INTEGRATIONS`].
+    pub creator: Option<String>,
     /// Index of the log entry that created the token.
     pub revision: u64,
 }
@@ -107,6 +110,7 @@ impl FromRow<'_, SqliteRow> for ApiToken {
             expires: row.try_get("expires")?,
             tenant: row.try_get("tenant")?,
             networks: json(row, "networks")?,
+            creator: row.try_get("creator")?,
             revision: row.try_get("revision")?,
         })
     }
@@ -153,6 +157,11 @@ pub fn tokens<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) ->
     query(API_TOKENS, (after, limit)).all(conn)
 }
 
+/// Loads the names of the tokens that an actor of the audit log has created.
+pub fn created_by<'a>(conn: &'a mut SqliteConnection, actor: &'a str) -> Loading<'a, Vec<String>> {
+    query(TOKENS_OF_CREATOR, actor).values(conn)
+}
+
 impl Apply<'_> {
     pub(crate) async fn add_api_token(&mut self, new: &NewApiToken) -> ApplyResult {
         let object = Object::new(Kind::Token, &new.name);
@@ -192,6 +201,7 @@ impl Apply<'_> {
             &new.expires,
             &new.tenant,
             &new.ca_fingerprint,
+            self.actor.filter(|_| self.feature_version >= INTEGRATIONS),
             self.index,
         );
         self.run(ADD_API_TOKEN, values).await?;

@@ -5,8 +5,9 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_api::objects::OidcSettings;
 
-use crate::context::{Apply, ApplyResult};
+use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
+use crate::feature_version::INTEGRATIONS;
 use crate::objects::api_token::{self, Role};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -22,6 +23,8 @@ statements! {
     SESSIONS = "SELECT session FROM sessions WHERE session ->> 'expires' > ? ORDER BY id";
     INSERT_SESSION = "INSERT INTO sessions VALUES (?, ?)";
     DELETE_SESSION = "DELETE FROM sessions WHERE id = ?1 OR session ->> 'parent' = ?1";
+    SESSIONS_OF_SUBJECT = "SELECT session FROM sessions WHERE session ->> 'subject' = ?1 \
+        OR session ->> 'subject' IS NULL AND session ->> 'actor' = ?2";
     DELETE_USER_SESSIONS = "DELETE FROM sessions WHERE session ->> 'provider' IS NOT NULL";
     /// Deletes the sessions that have expired at `?1`, and all but the newest `?3` of actor `?2` or of everyone.
     TRIM_SESSIONS = "DELETE FROM sessions WHERE session ->> 'expires' <= ?1 OR id IN (SELECT id FROM sessions \
@@ -51,6 +54,33 @@ pub struct Session {
     pub created: String,
     /// Expiry time.
     pub expires: String,
+    /// For a user: the provider's subject ID, which survives a change of the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// The user's email address, if the provider has not verified it. It grants nothing, and only helps to find the
+    /// session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unverified_email: Option<String>,
+}
+
+impl Session {
+    /// Whether the selector of [`crate::Action::EndSession`] covers this session.
+    pub fn is_selected_by(&self, selector: &str) -> bool {
+        match selector.split_once(':') {
+            Some(("subject", id)) => self.subject.as_deref() == Some(id),
+            Some(("user", user)) => {
+                let name = self.actor.split_once(' ').map(|(_, name)| name);
+                let mut names = name.into_iter().chain(self.unverified_email.as_deref());
+                names.any(|name| name.eq_ignore_ascii_case(user))
+            }
+            _ => self.id == selector,
+        }
+    }
+
+    /// Whether this session may do something that `other` may not.
+    fn exceeds(&self, other: &Self) -> bool {
+        self.role > other.role || self.tenant != other.tenant && other.role < Role::Operator
+    }
 }
 
 impl FromRow<'_, SqliteRow> for Session {
@@ -101,26 +131,32 @@ impl Apply<'_> {
         if let Some(tenant) = &new.tenant {
             self.require_tenant(tenant).await?;
         }
-        if !self.dry_run {
-            for (actor, limit) in [(Some(&new.actor), MAX_SESSIONS_PER_ACTOR), (None, MAX_SESSIONS)] {
-                self.run(TRIM_SESSIONS, (self.at, actor, limit - 1)).await?;
-            }
-            self.run(INSERT_SESSION, (&new.id, Json(new))).await?;
+        if self.dry_run {
+            return Ok(Outcome::Created);
         }
+        let mut new = new.clone();
+        if self.feature_version < INTEGRATIONS {
+            (new.subject, new.unverified_email) = (None, None);
+        }
+        // The provider has just said what the user may do, which is fresher than what it said to earlier sessions.
+        if let (Some(subject), None) = (&new.subject, &new.parent) {
+            let earlier: Vec<Session> = query(SESSIONS_OF_SUBJECT, (subject, &new.actor))
+                .all(self.conn)
+                .await?;
+            for outdated in earlier.into_iter().filter(|one| one.exceeds(&new)) {
+                self.run(DELETE_SESSION, outdated.id).await?;
+            }
+        }
+        for (actor, limit) in [(Some(&new.actor), MAX_SESSIONS_PER_ACTOR), (None, MAX_SESSIONS)] {
+            self.run(TRIM_SESSIONS, (self.at, actor, limit - 1)).await?;
+        }
+        self.run(INSERT_SESSION, (&new.id, Json(&new))).await?;
         Ok(Outcome::Created)
     }
 
     pub(crate) async fn end_session(&mut self, id: &str) -> ApplyResult {
-        let is_of = |one: &Session, user: &str| {
-            one.actor
-                .split_once(' ')
-                .is_some_and(|(_, name)| name.eq_ignore_ascii_case(user))
-        };
         let mut found = sessions(self.conn, "").await?;
-        found.retain(|one| {
-            id.strip_prefix("user:")
-                .map_or(one.id == id, |user| is_of(one, user))
-        });
+        found.retain(|one| one.is_selected_by(id));
         if found.is_empty() {
             return Err(Object::new(Kind::Session, id).not_found());
         }
@@ -133,10 +169,18 @@ impl Apply<'_> {
     }
 
     /// A change ends the sessions of all users, whose roles come from the old settings.
-    pub(crate) async fn set_oidc(&mut self, settings: Option<&OidcSettings>) -> ApplyResult {
-        if provider(self.conn).await?.map(|(old, _)| old).as_ref() == settings {
+    pub(crate) async fn set_oidc(
+        &mut self,
+        settings: Option<&OidcSettings>,
+        expect: Option<u64>,
+    ) -> ApplyResult {
+        let (old, revision) = provider(self.conn).await?.unzip();
+        if old.as_ref() == settings {
             return Ok(Outcome::Unchanged);
         }
+        let expect = expect.filter(|_| self.feature_version >= INTEGRATIONS);
+        let object = Object::new(Kind::Cluster, "login");
+        expect_revision(&object, expect, revision.unwrap_or_default())?;
         for mapping in settings.map_or(&[][..], |new| &new.mappings) {
             if let Some(tenant) = &mapping.tenant {
                 self.require_tenant(tenant).await?;

@@ -16,7 +16,7 @@ const MAPPED_PREFIX_BITS: u8 = 96;
 
 statements! {
     /// The parameters are a JSON list of networks, in order of preference, and the current time.
-    API_TOKEN_BY_NETWORK = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.revision, \
+    API_TOKEN_BY_NETWORK = "SELECT t.name, t.id, t.secret, t.role, t.created, t.expires, t.tenant, t.creator, t.revision, \
         (SELECT json_group_array(network) FROM source_networks WHERE token = t.name) AS networks \
         FROM json_each(?) j CROSS JOIN source_networks n ON n.network = j.value \
         CROSS JOIN api_tokens t ON t.name = n.token ORDER BY j.key LIMIT 1";

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Row, SqliteConnection};
-use stor_api::objects::{Secret, Severity};
+use stor_api::objects::{Secret, Severity, WebhookFormat};
 
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, json, malformed, query, statements};
@@ -39,6 +39,9 @@ pub struct StoredWebhookSpec {
     pub min_severity: Severity,
     /// The PEM certificates to trust instead of the system's.
     pub ca_certificates: Option<String>,
+    /// The form of its messages.
+    #[serde(default, skip_serializing_if = "WebhookFormat::is_standard")]
+    pub format: WebhookFormat,
 }
 
 /// What a receiver was told about the checks with one code.

@@ -33,6 +33,7 @@ fn clone(n: u128, into: u128, replicas: Option<u8>) -> Action {
             pool: None,
             tags: Vec::new(),
             anti_affinity: None,
+            properties: [].into(),
             affinity: None,
         },
     })

@@ -175,6 +175,7 @@ pub(crate) fn volume(n: u128) -> NewVolume {
         min_in_sync: 1,
         placements: vec![placement("s1", 4), placement("s2", 5)],
         format: VolumeFormat::default(),
+        properties: [].into(),
         checksums: false,
     }
 }

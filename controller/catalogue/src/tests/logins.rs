@@ -20,6 +20,8 @@ async fn sessions_are_bounded_and_end_with_their_token() {
             provider: None,
             created: format!("{n:02}"),
             expires: "2027".into(),
+            subject: None,
+            unverified_email: None,
         }))
     };
     c.run(log_in(0)).await.unwrap_err();

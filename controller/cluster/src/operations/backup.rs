@@ -3,7 +3,7 @@
 use futures_util::future::{BoxFuture, try_join_all};
 use stor_api::name;
 use stor_api::objects::{
-    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, ConsequenceKind, PlanDetails, RestoreSpec,
+    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, ConsequenceKind, PlanDetails, RestoreRequest, RestoreSpec,
 };
 use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
@@ -389,10 +389,17 @@ pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
 pub fn restore<'a>(
     ctx: &'a Context,
     address: Address<'a>,
-    spec: &'a RestoreSpec,
+    request: RestoreRequest,
     options: Options,
 ) -> BoxFuture<'a, Result<Queued>> {
     Box::pin(async move {
+        let properties = volume_create::first_properties(&request.properties)?;
+        let (spec, nodes) = request.into_parts();
+        if !nodes.is_empty() {
+            return Err(OperationError::invalid(
+                "the restore of a backup cannot be placed on given nodes; omit `nodes`",
+            ));
+        }
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
         let mut record = find_volume_record(ctx, address).await?;
         // The new volume gets the record's properties, and these belong to the device of the old one.
@@ -402,10 +409,11 @@ pub fn restore<'a>(
             .retain(|key, _| !drbd_device::is_property(key));
         let source = &record.description;
         let action = |new| {
-            let record = record.clone();
+            let (record, properties) = (record.clone(), properties.clone());
+            let new = NewVolume { properties, ..new };
             Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
         };
-        match place_for(ctx, (address.remote, &record), (spec, None), &action, options).await? {
+        match place_for(ctx, (address.remote, &record), (&spec, None), &action, options).await? {
             Done::Planned(mut plan) => {
                 if !plan.steps.is_empty() {
                     plan.plan

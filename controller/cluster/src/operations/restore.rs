@@ -1,8 +1,8 @@
 //! Creates a volume from a snapshot, for a restore or as the second step of a clone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::RestoreSpec;
+use stor_api::objects::{RestoreRequest, RestoreSpec};
 use stor_api::{name, size};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::snapshot::{self, CloneSpec, Restore, Snapshot};
@@ -16,29 +16,33 @@ use uuid::Uuid;
 use super::lookup::{class_of, require_snapshot};
 use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect};
 use super::restore_targets::{is_readable, targets};
-use super::volume_create::{min_in_sync, normalize_spec};
+use super::volume_create::{first_properties, min_in_sync, normalize_spec};
 use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, propose_placed};
 use crate::cluster::{Context, ReadView};
 
-/// Creates a volume from the snapshot `volume@name`. Its final replicas are on `nodes`, unless that is empty.
+/// Creates a volume from the snapshot `volume@name`.
 pub fn restore<'a>(
     ctx: &'a Context,
     volume: &'a str,
     name: &'a str,
-    spec: &'a RestoreSpec,
-    nodes: &'a [String],
+    request: RestoreRequest,
     options: Options,
 ) -> Running<'a> {
     Box::pin(async move {
+        let properties = first_properties(&request.properties)?;
+        let (spec, nodes) = request.into_parts();
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
-        let nodes = requested_nodes(nodes)?;
+        let nodes = requested_nodes(&nodes)?;
         let mut reports = ctx.cluster().observed.changes();
         let mut attempts = 0;
         while attempts < MAX_ATTEMPTS {
             let mut view = ctx.read_view().await?;
             let row = require_snapshot(&mut view, volume, name).await?;
-            let action = match draft(&mut view, &row, spec, &nodes).await {
-                Ok(restore) => Action::RestoreSnapshot(restore),
+            let action = match draft(&mut view, &row, &spec, &nodes).await {
+                Ok(mut restore) => {
+                    restore.new.properties.clone_from(&properties);
+                    Action::RestoreSnapshot(restore)
+                }
                 Err(error) => {
                     retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
                     continue;
@@ -78,6 +82,7 @@ pub(crate) async fn draft_clone(
     };
     let mut restore = draft(view, snapshot_row, &spec, &BTreeSet::new()).await?;
     (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
+    restore.new.properties.clone_from(&clone_spec.properties);
     Ok(restore)
 }
 
@@ -129,6 +134,7 @@ pub(super) async fn draft(
         placements: Vec::new(),
         format: VolumeFormat::default(),
         checksums: false,
+        properties: BTreeMap::new(),
     };
     let mut restore = unplaced(new, row);
     let copies = judge(row, None, &view.observations).len();
@@ -170,6 +176,7 @@ pub(crate) async fn draft_retry(view: &mut ReadView, row: &Snapshot, volume: &Vo
         placements: Vec::new(),
         format: VolumeFormat::default(),
         checksums: false,
+        properties: BTreeMap::new(),
     };
     place(view, row, placement_spec, unplaced(new, row)).await
 }

@@ -45,6 +45,7 @@ pub(super) async fn create_with(
     name::check_properties(&spec.near).map_err(OperationError::invalid)?;
     let near = spec.near.clone();
     let nodes = requested_nodes(&spec.nodes)?;
+    let properties = first_properties(&spec.properties)?;
     let format = format_of(ctx, &spec).await?;
     let checksums = spec.checksums.map(Checksums::is_on);
     let (name, mut validated) = check_spec(spec)?;
@@ -63,7 +64,24 @@ pub(super) async fn create_with(
         checksums,
         restrict,
     };
-    place(ctx, (&name, &validated), &needs, action, options).await
+    let action = |new| {
+        let properties = properties.clone();
+        action(NewVolume { properties, ..new })
+    };
+    place(ctx, (&name, &validated), &needs, &action, options).await
+}
+
+/// Validates the properties of a new volume. Stor's own have effects that only a change of a volume checks.
+pub fn first_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+    name::check_properties(given).map_err(OperationError::invalid)?;
+    if let Some(key) = given.keys().find(|key| key.starts_with("stor/")) {
+        return Err(OperationError::invalid(format!(
+            "the property {key} cannot be given to a new volume; set it after the creation"
+        )));
+    }
+    let mut properties = given.clone();
+    properties.retain(|_, value| !value.is_empty());
+    Ok(properties)
 }
 
 /// The format of a requested volume. Without a sector size, that of the class applies. A repeated request still
@@ -201,6 +219,7 @@ async fn draft(
         placements: Vec::new(),
         format: needs.format.clone(),
         checksums,
+        properties: BTreeMap::new(),
     };
     if existing.is_some() {
         return Ok((new, Vec::new()));

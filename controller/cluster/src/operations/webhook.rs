@@ -8,10 +8,11 @@ use futures_util::future::BoxFuture;
 use ring::hmac;
 use serde_json::{Value, json};
 use stor_api::name;
-use stor_api::objects::{Secret, Severity, WebhookDelivery, WebhookSpec};
+use stor_api::objects::{Secret, Severity, WebhookDelivery, WebhookFormat, WebhookSpec};
 use stor_backup::http_client;
 use stor_catalogue::webhook::{Message, StoredWebhookSpec};
 use stor_host::root_cause;
+use stor_input::text::printable;
 use uuid::Uuid;
 
 use crate::cluster::{Cluster, now};
@@ -44,7 +45,21 @@ pub fn validate(spec: WebhookSpec) -> Result<StoredWebhookSpec, String> {
         secret: spec.secret,
         min_severity: spec.min_severity.unwrap_or(Severity::Warning),
         ca_certificates: spec.ca_certificates,
+        format: spec.format,
     })
+}
+
+/// Advises another format if the receiver is a service that is known to need it. Teams accepts a message before it
+/// reads it, so no delivery would show the mistake.
+pub fn format_advice(spec: &StoredWebhookSpec) -> Option<String> {
+    let known = [
+        (".logic.azure.com", "Microsoft Teams", "teams"),
+        (".api.powerplatform.com", "Microsoft Teams", "teams"),
+        ("/chat.googleapis.com", "Google Chat", "text"),
+    ];
+    let (_, service, format) = known.into_iter().find(|(end, ..)| spec.origin.ends_with(end))?;
+    (json!(spec.format) != format)
+        .then(|| format!("{service} shows only messages of a webhook with `--format {format}`"))
 }
 
 fn key(secret: &Secret) -> Result<hmac::Key, &'static str> {
@@ -64,12 +79,51 @@ pub fn signature(secret: &Secret, Message { id, body }: &Message, time: i64) -> 
     Ok(format!("v1,{}", STANDARD.encode(tag)))
 }
 
-/// Builds a message. Chat tools display `text`.
-pub fn message(kind: &str, text: &str, data: &Value) -> Message {
+/// Builds a message. `lines` are for people, and may quote what a tenant has written.
+pub fn message(format: WebhookFormat, kind: &str, lines: &[String], data: &Value) -> Message {
+    let text: Vec<_> = lines.iter().map(|line| without_markup(line)).collect();
+    let text = text.join("\n");
+    let body = match format {
+        WebhookFormat::Text => json!({ "text": text }),
+        WebhookFormat::Teams => adaptive_card(lines),
+        _ => json!({ "type": kind, "timestamp": now(), "text": text, "data": data }),
+    };
     Message {
         id: format!("msg_{}", Uuid::now_v7().simple()),
-        body: json!({ "type": kind, "timestamp": now(), "text": text, "data": data }).to_string(),
+        body: body.to_string(),
     }
+}
+
+/// Keeps chat tools from reading a mention or a disguised link in a line.
+fn without_markup(line: &str) -> String {
+    let mut text = String::new();
+    for part in printable(line).split_inclusive('@') {
+        // `db@daily` stays as it is, so that it can be copied into a command.
+        let is_in_name = text
+            .strip_suffix('@')
+            .map(|before| before.ends_with(char::is_alphanumeric));
+        let is_broadcast = ["everyone", "here"].iter().any(|word| part.starts_with(word));
+        if is_in_name.is_some_and(|is_in_name| !is_in_name || is_broadcast) {
+            text.push('\u{200b}');
+        }
+        text.push_str(part);
+    }
+    text.replace('<', "&lt;").replace("](", "] (")
+}
+
+/// Unlike a text block, a text run has no Markdown.
+fn adaptive_card(lines: &[String]) -> Value {
+    let block = |line| json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] });
+    let card = json!({
+        "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
+        "type": "AdaptiveCard",
+        "version": "1.2",
+        "body": lines.iter().map(block).collect::<Value>(),
+    });
+    json!({
+        "type": "message",
+        "attachments": [{ "contentType": "application/vnd.microsoft.card.adaptive", "content": card }],
+    })
 }
 
 /// Makes one attempt and records its result. Cancel-safe, but the message may still arrive.
@@ -83,9 +137,12 @@ pub fn deliver<'a>(
         delivery.time = now();
         (delivery.delivered, delivery.result) =
             post(spec, message).await.unwrap_or_else(|reason| (false, reason));
-        cluster
-            .webhook_deliveries()
-            .insert(spec.name.clone(), delivery.clone());
+        let mut deliveries = cluster.webhook_deliveries();
+        if !delivery.delivered {
+            let earlier = deliveries.get(&spec.name).map_or(0, |last| last.failures);
+            delivery.failures = earlier.saturating_add(1);
+        }
+        deliveries.insert(spec.name.clone(), delivery.clone());
         delivery
     })
 }
@@ -117,6 +174,32 @@ async fn post(spec: &StoredWebhookSpec, message: &Message) -> Result<(bool, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_has_no_mention_and_no_disguised_link() {
+        for (line, expected) in [
+            ("@channel and (@all)", "@\u{200b}channel and (@\u{200b}all)"),
+            ("a@everyone <!here>", "a@\u{200b}everyone &lt;!here>"),
+            ("[docs](https://a.example)", "[docs] (https://a.example)"),
+            ("snapshot db@daily", "snapshot db@daily"),
+        ] {
+            assert_eq!(without_markup(line), expected);
+        }
+        assert!(!without_markup("a\n# b").contains('\n'));
+    }
+
+    #[test]
+    fn known_receiver_gets_advice_until_the_format_fits() {
+        let advice = |url: &str, format: &str| {
+            let secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+            let spec = json!({"name": "a", "url": url, "secret": secret, "format": format});
+            format_advice(&validate(serde_json::from_value(spec).unwrap()).unwrap())
+        };
+        let teams = "https://prod-1.westeurope.logic.azure.com:443/workflows/1";
+        assert!(advice(teams, "text").unwrap().contains("--format teams"));
+        assert_eq!(advice(teams, "teams"), None);
+        assert_eq!(advice("https://chat.example.com/hooks/1", "standard"), None);
+    }
 
     #[test]
     fn signature_matches_the_reference_libraries() {

@@ -51,6 +51,7 @@ pub fn summarize<'a>(
         let evacuation_steps = super::plan_evacuation(view, &leaving, &failures).await?;
         let ca_progress = ca_rotation::progress(cluster, view).await?;
         let engine_rollout = engine_rollout::summary(view).await?;
+        let webhook_deliveries = Vec::from_iter(cluster.webhook_deliveries().clone());
         let observed = &view.observations;
         let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, observed)).collect();
         let mut status = status::status(status::StatusInputs {
@@ -78,6 +79,7 @@ pub fn summarize<'a>(
             mirrors: &mirrors,
             mirror_groups: &mirror_groups,
             damaged_backups: &damaged_backups,
+            webhook_deliveries: &webhook_deliveries,
             observed,
             node_rows: &nodes,
             evacuation: &evacuation_steps,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::json;
-use stor_api::objects::Status;
+use stor_api::objects::{Status, WebhookFormat};
 use stor_catalogue::Action;
 use stor_catalogue::webhook::{AdvanceWebhook, Message, Outbox, Webhook, webhooks};
 use stor_decisions::webhook::{Change, Timers, failing};
@@ -47,7 +47,7 @@ impl Webhooks {
             let failing = failing(&status.checks, row.spec.min_severity);
             let changes = timers.changes(&mut outbox.reported, &failing, Instant::now(), self.delay);
             if !changes.is_empty() {
-                outbox.pending = Some(describe(status, &changes));
+                outbox.pending = Some(describe(row.spec.format, status, &changes));
                 actions.push(advance(row, outbox, false));
             }
         }
@@ -128,7 +128,7 @@ fn advance(row: &Webhook, outbox: Outbox, dropped: bool) -> Action {
     })
 }
 
-fn describe(status: &Status, changes: &[Change]) -> Message {
+fn describe(format: WebhookFormat, status: &Status, changes: &[Change]) -> Message {
     let shorten = |text: &str| text.chars().take(MAX_TEXT_CHARS).collect::<String>();
     let health = json!(status.health);
     let mut lines = vec![format!(
@@ -158,6 +158,5 @@ fn describe(status: &Status, changes: &[Change]) -> Message {
         }));
     }
     let data = json!({ "cluster_id": status.cluster_id, "health": health, "checks": checks });
-    // Slack reads `<...>` as a link or a mention, and a tenant's node chooses the text of its errors.
-    message("health.changed", &lines.join("\n").replace('<', "&lt;"), &data)
+    message(format, "health.changed", &lines, &data)
 }

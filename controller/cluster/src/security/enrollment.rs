@@ -2,17 +2,19 @@
 //! that token.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use stor_catalogue::command::By;
 use stor_catalogue::enrollment::{self, Join, RecoverEnrollment};
-use stor_catalogue::{Action, ca, cluster, recovery};
+use stor_catalogue::{Action, Outcome, ca, cluster, recovery};
+use stor_decisions::observed::duplicates::Machine;
 use stor_host::log_limit::SharedLogLimiter;
 use stor_pki::{Caller, CertificateAuthority, Identity, KeyId, PublicKey, Role, Secret, TrustBundle};
 use stor_proto::trust as proto;
 use stor_proto::trust::members_server::{Members, MembersServer};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, ClusterError, Context};
+use crate::cluster::{Cluster, ClusterError, Context, ReadView};
 use crate::cluster::{error_status, not_leader};
 use crate::credentials::IdentityError;
 use crate::security::ca_rotation;
@@ -46,6 +48,30 @@ impl Service {
             // The client retries.
             Err(Status::unavailable(IdentityError::CaKeyMissing.to_string()))
         }
+    }
+
+    /// Whether the join would take the name of a live node. A tenant's token fits every name, so unlike a node's own
+    /// token it does not show that an administrator wants that.
+    async fn is_duplicate(
+        &self,
+        view: &mut ReadView,
+        request: &proto::JoinRequest,
+        joiner: &Machine,
+    ) -> Result<bool, ClusterError> {
+        let (node, duplicates) = (&request.name, &self.cluster.observed.duplicates);
+        let token = enrollment::join_token(view.rows(), &request.token).await?;
+        let current = enrollment::identity_key(view.rows(), Role::Node.as_str(), node).await?;
+        let (Some(current), Some(_)) = (current, token.and_then(|token| token.tenant)) else {
+            return Ok(false);
+        };
+        let is_same_machine = match &request.current_key {
+            Some(key) => PublicKey::from_bytes(key).is_some_and(|key| key.id().0 == current),
+            None => duplicates.admitted_source(node) == joiner.source,
+        };
+        let last_report = view.observations.last(node).map(|report| report.at);
+        let ran_beside =
+            last_report.is_some_and(|at| duplicates.ran_beside(node, joiner, at, Instant::now()));
+        Ok(!is_same_machine && (view.observations.online(node) || ran_beside))
     }
 
     async fn issue(
@@ -142,7 +168,7 @@ impl Members for Service {
         let secret = secret(&request.secret)?;
         let who = Identity {
             role,
-            name: request.name,
+            name: request.name.clone(),
         };
         let kind = match who.role {
             Role::Controller => stor_api::name::Kind::Controller,
@@ -157,7 +183,7 @@ impl Members for Service {
             tenant: None,
         };
         let action = Action::Join(Join {
-            token: request.token,
+            token: request.token.clone(),
             secret: secret.hash(),
             role: who.role.as_str().to_owned(),
             name: who.name.clone(),
@@ -171,6 +197,25 @@ impl Members for Service {
             .await
             .map_err(|t| error_status(&self.cluster, &t))?;
         let checked = view.check(&action).await;
+        if matches!(checked, Ok(Ok(Outcome::Changed))) {
+            let joiner = Machine {
+                source: from.map(|from| from.ip()),
+                process: key.id().0,
+                ..Machine::default()
+            };
+            let is_duplicate = self.is_duplicate(&mut view, &request, &joiner).await;
+            if is_duplicate.map_err(|error| error_status(&self.cluster, &error))? {
+                self.cluster
+                    .observed
+                    .duplicates
+                    .reject(&who.name, &joiner, Instant::now());
+                // The caller retries, because the node may be its own dead predecessor.
+                return Err(Status::unavailable(format!(
+                    "another machine runs as {who}; give each Kubernetes cluster a tenant of its own, or see \
+                     NODE_DUPLICATE in `storctl status`"
+                )));
+            }
+        }
         drop(view);
         let done = match checked.map_err(|error| error_status(&self.cluster, &error.into()))? {
             Ok(_) => Context::new(Arc::clone(&self.cluster), by)

@@ -146,6 +146,7 @@ fn status_of(
         mirrors: &[],
         mirror_groups: &[],
         damaged_backups: &[],
+        webhook_deliveries: &[],
         observed: &observed,
         node_rows: &[],
         evacuation: &[],

@@ -5,6 +5,7 @@
 use axum::http::Method;
 use serde_json::{Map, Value};
 use stor_api::calls::Call;
+use stor_input::property;
 
 use super::field::{Field, Kind, word};
 use crate::api::{self, encode};
@@ -132,6 +133,18 @@ impl Action {
             match field.value(params).map_err(invalid)? {
                 Some(Value::String(text)) if field.is_in_query() => {
                     query.push(format!("{}={}", field.name, encode(&text)));
+                }
+                // The controller parses the properties of these objects again.
+                Some(Value::Object(parsed))
+                    if ["nodes_", "schedules_"]
+                        .iter()
+                        .any(|kind| self.operation.starts_with(kind)) =>
+                {
+                    let parsed = serde_json::from_value(parsed.into()).unwrap_or_default();
+                    object.insert(
+                        field.name.to_owned(),
+                        property::escape(parsed).into_iter().collect(),
+                    );
                 }
                 Some(value) => drop(object.insert(field.name.to_owned(), value)),
                 None => {}

@@ -371,6 +371,12 @@ mod tests {
                 "storctl class set c --no-tags --spread rack --scrub-days ''",
             ),
             (
+                "node-set",
+                r"node=n&was.properties=&properties=opts=ro\,uid=0",
+                json!({"properties": {"opts": r"ro\,uid=0"}}),
+                r"storctl node set n --property 'opts=ro\,uid=0'",
+            ),
+            (
                 "volume-properties",
                 "volume=v&was.properties=a=x=y%0Ab=2%0Ac=3&properties=a=x=y%0D%0Ac=4,d=5",
                 json!({"properties": {"b": "", "c": "4", "d": "5"}}),

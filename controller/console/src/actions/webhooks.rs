@@ -22,6 +22,13 @@ pub(super) const ACTIONS: &[Action] = &[
             required("name", "Name", Text, "", "on-call"),
             required("url", "URL", Secret, "", "https://HOST/PATH"),
             optional(
+                "format",
+                "Format",
+                OneOf(&["standard", "text", "teams"]),
+                "--format",
+                "standard by default; text for most chat tools",
+            ),
+            optional(
                 "min_severity",
                 "Lowest severity",
                 OneOf(&["info", "warning", "error"]),

@@ -3,7 +3,9 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{ClassDetails, Controller, ControllerRole, Tenant, TenantDetails, Token, Webhook};
+use stor_api::objects::{
+    ClassDetails, Controller, ControllerRole, Tenant, TenantDetails, TokenDetails, Webhook,
+};
 use stor_api::size;
 
 use crate::actions::button;
@@ -133,14 +135,15 @@ pub(crate) async fn tokens(session: Session) -> Response {
         title: "Tokens",
         path: "/tokens",
         create: "token-create",
-        columns: ["Name", "Role", "Tenant", "Created", "Expires", ">"],
+        columns: ["Name", "Role", "Tenant", "Creator", "Created", "Expires", ">"],
         empty: "No tokens.",
     };
-    let row = |token: &Token| {
+    let row = |TokenDetails { token, creator, .. }: &TokenDetails| {
         [
             text(&token.name),
             text(token.role.word()),
             optional(token.tenant.as_ref()),
+            optional(creator.as_ref()),
             widgets::time(&token.created),
             token
                 .expires_at
@@ -156,7 +159,7 @@ pub(crate) async fn sessions(session: Session) -> Response {
     let row = |one: &stor_api::objects::Session| {
         let params = [("session", one.id.as_str()), ("user", &one.user)];
         [
-            text(&one.user),
+            text(one.label()),
             text(&one.role),
             optional(one.tenant.as_ref()),
             text(&one.kind),
@@ -175,7 +178,7 @@ pub(crate) async fn sessions(session: Session) -> Response {
             all.retain(|one| {
                 let fields = format!(
                     "{} {} {}",
-                    one.user,
+                    one.label(),
                     one.role,
                     one.tenant.as_deref().unwrap_or_default()
                 );
@@ -202,13 +205,21 @@ pub(crate) async fn webhooks(session: Session) -> Response {
         title: "Webhooks",
         path: "/webhooks",
         create: "webhook-create",
-        columns: ["Name", "Receiver", "Lowest severity", "Last delivery", ">"],
+        columns: [
+            "Name",
+            "Receiver",
+            "Format",
+            "Lowest severity",
+            "Last delivery",
+            ">",
+        ],
         empty: "No webhooks yet. A webhook reports health checks that appear or clear.",
     };
     let row = |webhook: &Webhook| {
         [
             text(&webhook.name),
             text(&webhook.origin),
+            text(widgets::word(&webhook.format)),
             text(widgets::word(&webhook.min_severity)),
             html! { @if let Some(last) = &webhook.last_delivery {
                 (badge(&if last.delivered { "delivered" } else { "failed" })) " " (widgets::age(&last.time))

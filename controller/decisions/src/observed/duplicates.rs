@@ -12,6 +12,8 @@ use stor_host::lock;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this silence a duplicate is forgotten.
 const RETENTION: Duration = Duration::from_mins(10);
+/// A node that still reports this long after a machine first tried to join under its name is another machine.
+const MIN_OVERLAP: Duration = Duration::from_secs(5);
 /// Maximum number of duplicates recorded for one node.
 const MAX_PER_NODE: usize = 4;
 
@@ -25,7 +27,7 @@ pub struct Machine {
     pub data_address: Option<String>,
     /// The kernel's boot id.
     pub boot_id: String,
-    /// The id of the satellite process; empty in release 0.1.0.
+    /// The id of the satellite process; empty in release 0.1.0. For a machine that has not joined, that of its key.
     pub process: String,
 }
 
@@ -34,6 +36,9 @@ impl fmt::Display for Machine {
         f.write_str("the machine")?;
         if let Some(source) = self.source {
             write!(f, " at {source}")?;
+        }
+        if self.boot_id.is_empty() && self.data_address.is_none() {
+            return Ok(());
         }
         // These strings come from the node, so they are escaped.
         write!(f, " (boot id {}", self.boot_id.escape_debug())?;
@@ -58,6 +63,7 @@ pub struct Conflict {
 #[derive(Debug)]
 struct Rejection {
     machine: Machine,
+    first: Instant,
     last: Instant,
     /// Whether the machine was rejected more than once. A single rejection may be caused by a delayed hello
     /// of the admitted satellite.
@@ -88,13 +94,16 @@ impl Duplicates {
     pub fn reject(&self, node: &str, machine: &Machine, now: Instant) {
         let mut all = lock(&self.0);
         let rejections = &mut all.entry(node.to_owned()).or_default().rejections;
-        let repeated = rejections.iter().any(|one| one.machine == *machine);
+        let earlier = rejections.iter().find(|one| one.machine == *machine);
+        let repeated = earlier.is_some();
+        let first = earlier.and_then(|one| one.rejected_since(now)).unwrap_or(now);
         rejections.retain(|one| one.machine != *machine);
         if rejections.len() >= MAX_PER_NODE {
             rejections.remove(0);
         }
         rejections.push(Rejection {
             machine: machine.clone(),
+            first,
             last: now,
             repeated,
         });
@@ -106,6 +115,22 @@ impl Duplicates {
             claims.admitted.as_ref() != Some(machine)
                 && claims.recent(RETENTION, now).any(|one| one == machine)
         })
+    }
+
+    /// Whether the node has reported, most recently at `last_report`, while `machine` was already being rejected.
+    /// Such a machine is no successor, and must not take over during a restart of the node.
+    pub fn ran_beside(&self, node: &str, machine: &Machine, last_report: Instant, now: Instant) -> bool {
+        let all = lock(&self.0);
+        let mut rejections = all.get(node).into_iter().flat_map(|claims| &claims.rejections);
+        let since = rejections
+            .find(|one| one.machine == *machine)
+            .and_then(|one| one.rejected_since(now));
+        since.is_some_and(|since| last_report > since + MIN_OVERLAP)
+    }
+
+    /// The source address of the machine that was admitted last.
+    pub fn admitted_source(&self, node: &str) -> Option<IpAddr> {
+        lock(&self.0).get(node)?.admitted.as_ref()?.source
     }
 
     /// Records that the node has joined with a new key. The machine that has this key is the operator's choice.
@@ -143,6 +168,13 @@ impl Duplicates {
     }
 }
 
+impl Rejection {
+    /// The time of the first rejection, unless the machine is forgotten.
+    fn rejected_since(&self, now: Instant) -> Option<Instant> {
+        (now.saturating_duration_since(self.last) < RETENTION).then_some(self.first)
+    }
+}
+
 impl Claims {
     fn recent(&self, within: Duration, now: Instant) -> impl Iterator<Item = &Machine> {
         let is_recent =
@@ -173,6 +205,18 @@ mod tests {
         assert_eq!(duplicates.conflicts(now + REPORT_TIMEOUT), []);
         assert!(duplicates.is_known("s1", &machine(1), now + REPORT_TIMEOUT));
         assert!(!duplicates.is_known("s1", &machine(1), now + RETENTION));
+    }
+
+    #[test]
+    fn machine_is_no_successor_once_the_node_has_outlived_its_first_attempt() {
+        let (duplicates, start) = (Duplicates::default(), Instant::now());
+        let later = start + 2 * MIN_OVERLAP;
+        duplicates.reject("w", &machine(1), start);
+        duplicates.reject("w", &machine(1), later);
+        assert!(!duplicates.ran_beside("w", &machine(1), start, later));
+        assert!(duplicates.ran_beside("w", &machine(1), later, later));
+        assert!(!duplicates.ran_beside("w", &machine(2), later, later));
+        assert!(!duplicates.ran_beside("w", &machine(1), later, later + RETENTION));
     }
 
     #[test]

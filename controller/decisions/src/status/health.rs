@@ -37,6 +37,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::waits::checks(inputs.rows, inputs.observed));
     checks.extend(super::state_directories::checks(inputs.observed));
     checks.extend(super::tasks::checks(inputs.observed));
+    checks.extend(super::webhooks::checks(inputs.webhook_deliveries));
     checks.extend(scrubs::checks(inputs.rows));
     checks.extend(super::checksums::checks(&inputs));
     checks.extend(super::versions::checks(inputs.observed, &inputs.engine_rollout));

@@ -42,6 +42,8 @@ pub struct StatusInputs<'a> {
     pub mirror_groups: &'a [stor_api::objects::MirrorGroup],
     /// The damaged backups, ordered by remote.
     pub damaged_backups: &'a [stor_catalogue::backup::Damage],
+    /// The leader's latest attempt for each webhook, by name.
+    pub webhook_deliveries: &'a [(String, stor_api::objects::WebhookDelivery)],
     /// The latest satellite reports.
     pub observed: &'a Observations,
     /// The catalogue rows of all nodes.

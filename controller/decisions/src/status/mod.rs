@@ -30,6 +30,7 @@ mod unknown_volumes;
 mod versions;
 mod volume;
 mod waits;
+mod webhooks;
 
 pub use fsck::{consistency_findings, sort_key};
 pub use health::status;

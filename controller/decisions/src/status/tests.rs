@@ -242,6 +242,7 @@ fn status(row: &Volume, observed: &Observations, controllers: Vec<Controller>) -
         mirrors: &[],
         mirror_groups: &[],
         damaged_backups: &[],
+        webhook_deliveries: &[],
         observed,
         node_rows: &[],
         evacuation: &[],

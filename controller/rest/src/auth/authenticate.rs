@@ -121,9 +121,9 @@ pub(super) fn missing_token() -> Failure {
 }
 
 pub(crate) fn invalid_token() -> Failure {
-    unauthorized("the API token is unknown, expired or revoked").remedy(
-        "if a session has ended, run `storctl login` again; an administrator can list the tokens with `storctl \
-         token list` and create one with `storctl token create`",
+    unauthorized("the session or API token is unknown, expired or revoked").remedy(
+        "log in again, with `storctl login --oidc` for an account; a program needs a token that `storctl token \
+         list` shows",
     )
 }
 

@@ -66,6 +66,18 @@ impl Requirement {
         }
         let Authorized { name, role, .. } = caller;
         let min_role = self.min_role;
+        let remedy = if name.starts_with("user ") {
+            format!(
+                "ask an administrator for a group with the role {}, then log in again",
+                min_role.word()
+            )
+        } else {
+            format!(
+                "use a token with a sufficient role; an administrator can create one with `storctl token create \
+                 NAME --role {}`",
+                min_role.word()
+            )
+        };
         Err(Failure::new(
             StatusCode::FORBIDDEN,
             "forbidden",
@@ -75,11 +87,7 @@ impl Requirement {
                 min_role.word()
             ),
         )
-        .remedy(format!(
-            "use a token with a sufficient role; an administrator can create one with `storctl token create \
-         NAME --role {}`",
-            min_role.word()
-        ))
+        .remedy(remedy)
         .denied_to(name))
     }
 

@@ -13,6 +13,7 @@ use stor_cluster::operations::Done;
 use stor_cluster::operations::ceiling::check_class;
 use stor_cluster::operations::lookup::{class_of, require_volume};
 use stor_cluster::operations::restore::{restore, volume_spec};
+use stor_cluster::operations::volume_create::first_properties;
 use stor_decisions::recovery;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -37,7 +38,8 @@ pub(super) async fn create(
     Params(options): Params<MutationOptions>,
     Body(request): Body<RestoreRequest>,
 ) -> HandlerResult {
-    let (spec, nodes) = request.into_parts();
+    let properties = first_properties(&request.properties)?;
+    let (spec, nodes) = request.clone().into_parts();
     // A clone is placed later, from the stored command alone.
     if !nodes.is_empty() {
         return Err(Failure::invalid("a clone cannot be placed on given nodes")
@@ -65,7 +67,7 @@ pub(super) async fn create(
                 .remedy("wait until `storctl mirror list` shows the state standby")
             })?;
         return Ok(
-            match restore(&ctx, &volume, &point.name, &spec, &[], options.into()).await? {
+            match restore(&ctx, &volume, &point.name, request, options.into()).await? {
                 Done::Planned(plan) => Json(plan).into_response(),
                 Done::Applied(_) => show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED)
                     .await
@@ -98,6 +100,7 @@ pub(super) async fn create(
             tags: wish.tags,
             anti_affinity: wish.anti_affinity,
             affinity: wish.affinity,
+            properties,
         },
     });
     change(&ctx, options, action, step, async |_| {

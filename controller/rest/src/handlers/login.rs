@@ -30,6 +30,8 @@ use crate::server::leader_proxy::LeaderProxy;
 
 /// The leader's route for a verified login. It is outside `/api/v1/`, so only a controller can reach it.
 pub(crate) const PEER_PATH: &str = "/peer/v1/logins";
+/// The same for a user whom the provider knows, but whose groups give no access.
+pub(crate) const REFUSALS_PATH: &str = "/peer/v1/refused-logins";
 /// Maximum number of steps in progress on one controller, in all and from one address.
 const MAX_STEPS: usize = 32;
 const MAX_STEPS_PER_ORIGIN: usize = 4;
@@ -107,29 +109,44 @@ pub(super) async fn step(
             claim_names(&settings),
         )
         .await?;
+    let user = User::of(&settings, &claims);
+    let access = match access(&settings, &claims, &user) {
+        Ok(access) => access,
+        Err(refusal) => {
+            let refused = Refused {
+                actor: user.actor,
+                subject: user.subject,
+                origin: origin(peer),
+            };
+            // The login is refused even if the leader cannot end the earlier sessions.
+            tell_leader(&proxy, REFUSALS_PATH, &refused).await?;
+            return Err(refusal);
+        }
+    };
     let seconds = settings.session_seconds.unwrap_or(sessions::DEFAULT_SECONDS);
-    let (mut session, token) = sessions::draft(&proxy.cluster, access(&settings, &claims)?, seconds)?;
+    let (mut session, token) = sessions::draft(&proxy.cluster, access, seconds)?;
     (session.is_console, session.provider) = (request.console, Some(revision));
+    (session.subject, session.unverified_email) = (Some(user.subject), user.unverified_email);
     let verified = Verified {
         session,
         origin: origin(peer),
     };
-    let body = serde_json::to_vec(&verified).map_err(|_| Failure::internal())?;
-    let recorded = unpacked(
-        proxy
-            .dispatch(HttpRequest {
-                method: "POST".into(),
-                path_and_query: PEER_PATH.into(),
-                headers: Vec::new(),
-                body,
-            })
-            .await,
-    );
+    let recorded = tell_leader(&proxy, PEER_PATH, &verified).await?;
     Ok(if recorded.status().is_success() {
         sessions::opened(verified.session, &token).into_response()
     } else {
         recorded
     })
+}
+
+async fn tell_leader(proxy: &Arc<LeaderProxy>, path: &str, body: &impl serde::Serialize) -> HandlerResult {
+    let request = HttpRequest {
+        method: "POST".into(),
+        path_and_query: path.into(),
+        headers: Vec::new(),
+        body: serde_json::to_vec(body).map_err(|_| Failure::internal())?,
+    };
+    Ok(unpacked(proxy.dispatch(request).await))
 }
 
 /// Reads the body of a client that is not authenticated, and must not use the budget of those that are.
@@ -158,16 +175,50 @@ pub(crate) async fn record(
     State(cluster): State<Arc<Cluster>>,
     Body(Verified { session, origin }): Body<Verified>,
 ) -> HandlerResult {
-    let principal = By {
-        actor: session.actor.clone(),
+    let ctx = context(
+        cluster,
+        session.actor.clone(),
         origin,
-        request: "POST /api/v1/login".to_owned(),
+        session.unverified_email.as_deref(),
+    );
+    ctx.propose(Action::LogIn(Box::new(session))).await??;
+    Ok(no_content())
+}
+
+/// A user to whom the provider's current claims give no access.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub(crate) struct Refused {
+    actor: String,
+    subject: String,
+    origin: String,
+}
+
+/// Ends the sessions from the time when the user still had access.
+pub(crate) async fn record_refusal(
+    State(cluster): State<Arc<Cluster>>,
+    Body(refused): Body<Refused>,
+) -> HandlerResult {
+    let ctx = context(cluster, refused.actor, refused.origin, None);
+    let name = format!("subject:{}", refused.subject);
+    let action = Action::EndSession { name };
+    // Anybody with an account gets here, and must not be able to fill the log.
+    let has_sessions = ctx.read_view().await?.check(&action).await?.is_ok();
+    if has_sessions {
+        ctx.propose(action).await??;
+    }
+    Ok(no_content())
+}
+
+/// The audit log has an unverified address only in the request of the login, which links it to the subject ID.
+fn context(cluster: Arc<Cluster>, actor: String, origin: String, unverified_email: Option<&str>) -> Context {
+    let address = unverified_email.map(|address| format!(" (unverified: {address})"));
+    let principal = By {
+        actor,
+        origin,
+        request: format!("POST /api/v1/login{}", address.unwrap_or_default()),
         tenant: None,
     };
     Context::new(cluster, principal)
-        .propose(Action::LogIn(Box::new(session)))
-        .await??;
-    Ok(no_content())
 }
 
 fn attempt(request: &LoginRequest) -> Result<Attempt, Failure> {
@@ -198,10 +249,14 @@ fn code_in(response: &str, attempt: &Attempt) -> Result<String, Failure> {
         return Err(refused("the provider's response belongs to another login"));
     }
     get("code").ok_or_else(|| {
-        refused(format!(
-            "the provider says: {:.300}",
-            get("error_description").or(get("error")).unwrap_or_default()
-        ))
+        let reason = get("error_description").or(get("error")).unwrap_or_default();
+        let refusal = refused(format!("the provider says: {reason:.300}"));
+        match get("error").as_deref() {
+            Some("invalid_scope") => {
+                refusal.remedy("an administrator must correct --scope with `storctl oidc set`")
+            }
+            _ => refusal,
+        }
     })
 }
 
@@ -209,21 +264,43 @@ fn claim_names(settings: &OidcSettings) -> [&str; 2] {
     [&settings.name_claim, &settings.groups_claim].map(|name| name.as_deref().unwrap_or_default())
 }
 
+/// Looks up a claim that may be relied on. A user could enter another person's address.
+fn trusted<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    let flag = claims.get("email_verified");
+    let is_unverified = name == "email" && flag.is_some_and(|flag| flag == false || flag == "false");
+    claim(claims, name).filter(|_| !is_unverified)
+}
+
+/// Who has logged in.
+struct User {
+    /// The name in the audit log.
+    actor: String,
+    subject: String,
+    unverified_email: Option<String>,
+}
+
+impl User {
+    fn of(settings: &OidcSettings, claims: &Value) -> Self {
+        let [name_claim, _] = claim_names(settings);
+        let text = |value: Option<&Value>| {
+            let text = value?.as_str().filter(|text| !text.is_empty())?;
+            Some(format!("{:.200}", stor_input::text::printable(text)))
+        };
+        let subject = claims.get("sub");
+        let name = text(trusted(claims, name_claim)).or(text(subject));
+        Self {
+            actor: format!("user {}", name.unwrap_or_default()),
+            // The standard allows 255 characters.
+            subject: format!("{:.255}", subject.and_then(Value::as_str).unwrap_or_default()),
+            unverified_email: text(claims.get("email")).filter(|_| trusted(claims, "email").is_none()),
+        }
+    }
+}
+
 /// The user's highest role, or else the first of its tenants.
-fn access(settings: &OidcSettings, claims: &Value) -> Result<Authorized, Failure> {
-    let [name_claim, groups_claim] = claim_names(settings);
-    // A user could enter another person's address.
-    let is_unverified = name_claim == "email"
-        && claims
-            .get("email_verified")
-            .is_some_and(|flag| flag == false || flag == "false");
-    let text = |name| claim(claims, name)?.as_str().filter(|text| !text.is_empty());
-    let name = text(name_claim)
-        .filter(|_| !is_unverified)
-        .or(text("sub"))
-        .unwrap_or_default();
-    let name = format!("user {:.200}", stor_input::text::printable(name));
-    let groups = match claim(claims, groups_claim) {
+fn access(settings: &OidcSettings, claims: &Value, user: &User) -> Result<Authorized, Failure> {
+    let ([_, groups_claim], name) = (claim_names(settings), user.actor.clone());
+    let groups = match trusted(claims, groups_claim) {
         Some(Value::Array(all)) => all.as_slice(),
         one => one.map_or(&[][..], std::slice::from_ref),
     };
@@ -246,11 +323,14 @@ fn access(settings: &OidcSettings, claims: &Value) -> Result<Authorized, Failure
             "forbidden",
             format!("{name} is in no group that is mapped to a role"),
         )
-        .because(format!(
-            "The provider's claim \"{groups_claim}\" has: {:.500}",
-            Value::from(groups).to_string()
-        ))
-        .remedy("an administrator can map a group, or request the claim's scope, with `storctl oidc set`")
+        .because(match &user.unverified_email {
+            Some(address) if groups_claim == "email" => format!("The provider has not verified {address}."),
+            _ => format!(
+                "The provider's claim \"{groups_claim}\" has: {:.500}",
+                Value::from(groups).to_string()
+            ),
+        })
+        .remedy("an administrator can map a group with `storctl oidc map`, or request the claim's scope")
         .denied_to(name)),
     }
 }
@@ -277,13 +357,27 @@ mod tests {
             (json!(["Ops", "ops2"]), None),
             (Value::Null, None),
         ] {
-            let found = access(
-                &settings,
-                &json!({"sub": "7", "email": "e", "email_verified": false, "x": {"y": groups}}),
-            )
-            .ok();
+            let claims = json!({"sub": "7", "email": "e", "email_verified": false, "x": {"y": groups}});
+            let found = access(&settings, &claims, &User::of(&settings, &claims)).ok();
             assert!(found.iter().all(|one| one.name == "user 7"));
             assert_eq!(found.map(|one| (one.role, one.tenant)), expected);
+        }
+    }
+
+    #[test]
+    fn unverified_address_is_no_group() {
+        let mappings = json!([{"group": "ann@example.com", "role": "admin"}]);
+        let settings = json!({"issuer": "", "client_id": "", "groups_claim": "email", "mappings": mappings});
+        let settings = serde_json::from_value(settings).unwrap();
+        for (flag, is_admitted) in [
+            (json!(true), true),
+            (json!(false), false),
+            (json!("false"), false),
+        ] {
+            let claims = json!({"sub": "7", "email": "ann@example.com", "email_verified": flag});
+            let user = User::of(&settings, &claims);
+            assert_eq!(access(&settings, &claims, &user).is_ok(), is_admitted);
+            assert_eq!(user.unverified_email.is_none(), is_admitted);
         }
     }
 }

@@ -215,6 +215,8 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(tenants::join_token), Admin, NoTenants)
         .route(endpoint!(oidc::get), Admin, NoTenants)
         .route(endpoint!(oidc::set), Admin, NoTenants)
+        .route(endpoint!(oidc::client), Admin, NoTenants)
+        .route(endpoint!(oidc::change_mappings), Admin, NoTenants)
         .route(endpoint!(oidc::delete), Admin, NoTenants)
         .route(endpoint!(sessions::list), Admin, NoTenants)
         .route(endpoint!(sessions::delete), Admin, NoTenants)

@@ -3,17 +3,19 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{OidcSettings, TokenRole};
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use stor_api::objects::{MappingsChange, OidcClient, OidcSettings, PlanDetails, TokenRole};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, login};
 use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::consequences;
 use stor_oidc::Provider;
 
 use crate::extract::{Body, MutationOptions, NoParams, Params};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, no_content, object};
+use crate::response::{HandlerResult, change, dry_run, no_content, object};
 
 /// Time limit for each request to the provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,6 +89,15 @@ pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>)
     show(&ctx).await
 }
 
+/// Tell whether a client secret is stored.
+#[utoipa::path(get, path = "/api/v1/oidc/client", operation_id = "oidc_client", tag = "tokens",
+    responses((status = 200, body = OidcClient), (status = "default", body = Problem)))]
+pub(super) async fn client(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    let mut client = OidcClient::default();
+    client.has_secret = settings(ctx.read_view().await?).await?.0.client_secret.is_some();
+    Ok(Json(client).into_response())
+}
+
 /// Replace the settings of the OpenID provider. A change ends the sessions of all its users.
 ///
 /// The leader first reads the provider's metadata and keys.
@@ -98,24 +109,89 @@ pub(super) async fn set(
     Body(mut settings): Body<OidcSettings>,
 ) -> HandlerResult {
     normalize(&mut settings).map_err(Failure::invalid)?;
-    provider(&settings)?.test().await.map_err(|error| {
-        Failure::invalid(format!("cannot use the OpenID provider: {error}"))
-            .remedy("check the issuer's URL, and give a private CA with --issuer-ca-file")
-    })?;
+    let unlisted = provider(&settings)?
+        .test(&settings.scopes)
+        .await
+        .map_err(|error| {
+            Failure::invalid(format!("cannot use the OpenID provider: {error}"))
+                .remedy("check the issuer's URL, and give a private CA with --issuer-ca-file")
+        })?;
+    let mut expect = None;
+    // No response has the secret, so a client that repeats the settings with a change cannot repeat it.
+    if settings.client_secret.is_none()
+        && let Some((old, revision)) = login::provider(ctx.read_view().await?.rows()).await?
+        && (&old.issuer, &old.client_id) == (&settings.issuer, &settings.client_id)
+    {
+        (settings.client_secret, expect) = (old.client_secret, Some(revision));
+    }
+    settings.client_secret.take_if(|secret| secret.is_empty());
+    let note = |scope| {
+        format!("the provider does not list the scope {scope}; if it refuses that scope, every login fails")
+    };
+    store(
+        &ctx,
+        options,
+        settings,
+        expect,
+        unlisted.iter().map(note).collect(),
+    )
+    .await
+}
+
+/// Add, replace or remove some mappings of groups. A change ends the sessions of all users.
+#[utoipa::path(patch, path = "/api/v1/oidc", operation_id = "oidc_map", tag = "tokens", params(MutationOptions),
+    request_body = MappingsChange, responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
+pub(super) async fn change_mappings(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+    Body(change): Body<MappingsChange>,
+) -> HandlerResult {
+    if change.map.len().max(change.unmap.len()) > *MAPPINGS.end() {
+        return Err(Failure::invalid("a change has at most 256 groups"));
+    }
+    let (mut settings, revision) = settings(ctx.read_view().await?).await?;
+    let mappings = &mut settings.mappings;
+    if let Some(group) = change
+        .unmap
+        .iter()
+        .find(|group| mappings.iter().all(|one| one.group != **group))
+    {
+        return Err(Failure::part_not_found(&format!("mapping of group {group:.200}"))
+            .remedy("`storctl oidc show` lists the mappings"));
+    }
+    mappings.retain(|one| !change.unmap.contains(&one.group));
+    for new in change.map {
+        // The first tenant wins, so a group keeps its place.
+        let place = mappings.iter().position(|one| one.group == new.group);
+        mappings.retain(|one| one.group != new.group);
+        mappings.insert(place.unwrap_or(mappings.len()), new);
+    }
+    normalize(&mut settings).map_err(Failure::invalid)?;
+    store(&ctx, options, settings, Some(revision), Vec::new()).await
+}
+
+async fn store(
+    ctx: &Context,
+    options: MutationOptions,
+    settings: OidcSettings,
+    expect: Option<u64>,
+    notes: Vec<String>,
+) -> HandlerResult {
     let step = format!(
         "let users log in through {}, and end their current sessions",
         settings.issuer
     );
-    change(
-        &ctx,
-        options,
-        Action::SetOidc {
-            settings: Some(Box::new(settings)),
-        },
-        step,
-        |_| show(&ctx),
-    )
-    .await
+    let settings = Some(Box::new(settings));
+    let action = Action::SetOidc { settings, expect };
+    if !options.dry_run {
+        return change(ctx, options, action, step, |_| show(ctx)).await;
+    }
+    let (mut view, mut plan) = (ctx.read_view().await?, PlanDetails::new(vec![step], Vec::new()));
+    plan.notes = notes;
+    let outcome = view.check(&action).await??;
+    Ok(dry_run(
+        &consequences::complete(&mut view, (&action, &outcome), plan).await?,
+    ))
 }
 
 /// Remove the OpenID provider, and end the sessions of its users.
@@ -130,7 +206,10 @@ pub(super) async fn delete(
     change(
         &ctx,
         options,
-        Action::SetOidc { settings: None },
+        Action::SetOidc {
+            settings: None,
+            expect: None,
+        },
         step,
         async |_| Ok(no_content()),
     )

@@ -33,6 +33,7 @@ fn to_api(row: login::Session) -> Session {
     (session.id, session.user, session.role) = (row.id, bare_name(&row.actor), row.role.word().to_owned());
     (session.tenant, session.created, session.expires_at) = (row.tenant, row.created, row.expires);
     session.kind = String::from(if row.is_console { "console" } else { "api" });
+    session.unverified_email = row.unverified_email;
     session
 }
 
@@ -56,6 +57,8 @@ pub(super) fn draft(
         is_console: true,
         parent: None,
         provider: None,
+        subject: None,
+        unverified_email: None,
         created: now(),
         expires: format!(
             "{:.3}",
@@ -89,6 +92,7 @@ pub(super) async fn open(
         .and_then(|one| one.expires);
     if let Some(own) = login::session(view.rows(), &parent).await? {
         (end, session.provider) = (Some(own.expires), own.provider);
+        (session.subject, session.unverified_email) = (own.subject, own.unverified_email);
     }
     drop(view);
     session.expires = end.into_iter().fold(session.expires, String::min);
@@ -138,9 +142,13 @@ pub(super) async fn delete(
     PathParams(name): PathParams<String>,
     Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
-    let step = format!("revoke session {name}");
-    change(&ctx, options, Action::EndSession { name }, step, async |_| {
-        Ok(no_content())
+    let (step, is_user) = (format!("revoke session {name}"), name.starts_with("user:"));
+    let action = Action::EndSession { name };
+    let result = change(&ctx, options, action, step, async |_| Ok(no_content())).await;
+    result.map_err(|failure| match failure.code() {
+        "not-found" if is_user => failure.remedy(
+            "`storctl session list` shows the users with a session, and `storctl token list` who created each token",
+        ),
+        _ => failure,
     })
-    .await
 }

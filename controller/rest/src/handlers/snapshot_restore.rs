@@ -22,7 +22,7 @@ pub(super) async fn restore(
     Params(options): Params<MutationOptions>,
     Body(request): Body<RestoreRequest>,
 ) -> HandlerResult {
-    let (spec, nodes) = request.into_parts();
-    let result = restore::restore(&ctx, &volume, &name, &spec, &nodes, options.into()).await?;
-    respond(&ctx, &spec.name, result, created).await
+    let new = request.name.clone();
+    let result = restore::restore(&ctx, &volume, &name, request, options.into()).await?;
+    respond(&ctx, &new, result, created).await
 }

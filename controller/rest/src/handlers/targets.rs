@@ -6,6 +6,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Page, Target, TargetChange, TargetMove, TargetSecrets, TargetSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
+use stor_catalogue::command::Note;
 use stor_catalogue::target::DeleteTarget;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::target;
@@ -44,7 +45,7 @@ async fn show(ctx: &Context, name: &str, code: StatusCode) -> HandlerResult {
     Ok(object(code, target.revision, &target))
 }
 
-/// Get the secrets of a target's initiators.
+/// Get the secrets of a target's initiators. The audit log records the request.
 #[utoipa::path(get, path = "/api/v1/targets/{target}/secrets", operation_id = "targets_secrets", tag = "targets",
     params(("target" = String, Path)),
     responses((status = 200, body = TargetSecrets), (status = "default", body = Problem)))]
@@ -54,6 +55,8 @@ pub(super) async fn secrets(
     _: Params<NoParams>,
 ) -> HandlerResult {
     let row = target::require(&mut ctx.read_view().await?, &name).await?;
+    let (name, outcome) = (format!("read the secrets of target {name}"), None);
+    ctx.propose(Action::Note(Note { name, outcome })).await??;
     let mut body = TargetSecrets::default();
     let initiators = row.spec.initiators.into_iter();
     body.secrets = initiators

@@ -46,7 +46,9 @@ fn to_api(token: ApiToken) -> TokenDetails {
         tenant: token.tenant,
         revision: token.revision,
     };
-    TokenDetails::new(released, token.networks)
+    let mut details = TokenDetails::new(released, token.networks);
+    details.creator = token.creator;
+    details
 }
 
 /// Validates source networks, and returns each one once, in its canonical form.

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
+use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreRequest};
 use stor_api::problem::Problem;
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
@@ -187,7 +187,7 @@ pub(super) async fn verify(
 
 /// Create a volume from a backup. The volume is `creating` until its job is done, and is deleted if the job fails.
 #[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore",
-    operation_id = "backups_restore", tag = "backups", request_body = RestoreSpec,
+    operation_id = "backups_restore", tag = "backups", request_body = RestoreRequest,
     params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
     responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
         (status = "default", body = Problem)))]
@@ -195,12 +195,12 @@ pub(super) async fn restore(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
-    Body(spec): Body<RestoreSpec>,
+    Body(request): Body<RestoreRequest>,
 ) -> HandlerResult {
     let address = address(&path, params.tenant.as_deref());
     Ok(respond(
         &ctx,
-        backup::restore(&ctx, address, &spec, params.options()).await?,
+        backup::restore(&ctx, address, request, params.options()).await?,
     ))
 }
 

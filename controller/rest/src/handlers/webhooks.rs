@@ -21,6 +21,7 @@ fn to_api(ctx: &Context, row: webhook::Webhook) -> Webhook {
         row.spec.min_severity,
         row.revision,
     );
+    item.format = row.spec.format;
     item.last_delivery = ctx.cluster().webhook_deliveries().get(&item.name).cloned();
     item
 }
@@ -89,7 +90,7 @@ pub(super) async fn send_test(
         .to_string();
     ctx.audit(&step).await?;
     let text = format!("Stor cluster {id}: test of webhook {name}");
-    let message = message("test", &text, &json!({ "cluster_id": id }));
+    let message = message(row.spec.format, "test", &[text], &json!({ "cluster_id": id }));
     let delivery = deliver(ctx.cluster(), &row.spec, &message).await;
     if !delivery.delivered {
         ctx.audit_failure(&step, &delivery.result).await;

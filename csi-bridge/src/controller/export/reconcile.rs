@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::{StreamExt as _, stream};
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, PodSpec};
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
@@ -261,11 +261,8 @@ impl<'a> Reconciler<'a> {
         }
         let sources = self.sources(export, nodes).await?;
         self.apply_policy(export, &sources).await?;
-        let unusable = nodes
-            .values()
-            .filter(|node| !node.is_ready || node.state != Some(NodeState::Online));
-        let avoided: Vec<_> = unusable.map(|node| &node.name).collect();
         let template = self.settings.pod.clone().unwrap_or_default();
+        let avoided = avoided(&template, nodes.values());
         let pod = objects::pod(export, *template, &sources, &avoided);
         self.pods.create(&PostParams::default(), &pod).await?;
         tracing::info!(volume, pod = export.name(), "created the NFS server's pod");
@@ -370,4 +367,48 @@ async fn status(pod: Option<&Pod>) -> Option<String> {
         .await
         .ok()?;
     (!line.is_empty()).then_some(line)
+}
+
+/// The nodes that a server's pod must avoid by name. Karpenter adds no node for such a pod, so a node that is not ready
+/// is left to its taint, unless the pod may tolerate that.
+fn avoided<'a>(template: &PodSpec, nodes: impl Iterator<Item = &'a NodeView>) -> Vec<&'a String> {
+    let mut keys = template
+        .tolerations
+        .iter()
+        .flatten()
+        .map(|one| one.key.as_deref().unwrap_or_default());
+    let ignores_taints = keys.any(|key| key.is_empty() || key.starts_with("node.kubernetes.io/"));
+    let unusable = nodes.filter(|node| {
+        if node.is_ready {
+            node.state != Some(NodeState::Online)
+        } else {
+            ignores_taints
+        }
+    });
+    unusable.map(|node| &node.name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_the_scheduler_would_use_is_avoided_by_name() {
+        let nodes = [
+            ("good", true, NodeState::Online),
+            ("cut", true, NodeState::Offline),
+            ("dead", false, NodeState::Offline),
+        ];
+        let nodes = nodes.map(|(name, is_ready, state)| NodeView {
+            name: name.to_owned(),
+            is_ready,
+            state: Some(state),
+        });
+        assert_eq!(avoided(&PodSpec::default(), nodes.iter()), ["cut"]);
+        let tolerant = json!({"containers": [], "tolerations": [{"operator": "Exists"}]});
+        assert_eq!(
+            avoided(&serde_json::from_value(tolerant).unwrap(), nodes.iter()),
+            ["cut", "dead"]
+        );
+    }
 }

@@ -4,7 +4,9 @@
 //! is unfinished returns the same job.
 
 use super::{Call, Method};
-use crate::objects::{BackupJob, BackupSpec, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreSpec};
+use crate::objects::{
+    BackupJob, BackupSpec, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreRequest, RestoreSpec,
+};
 
 /// Identifies a backup.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +69,12 @@ pub fn create_backup(remote: &str, spec: &BackupSpec) -> Call<BackupJob> {
 
 /// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
 pub fn restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> Call<BackupJob> {
-    backup.call(Method::POST, &["restore"]).body(spec).returning()
+    restore_backup_with(backup, &spec.clone().into())
+}
+
+/// Like [`restore_backup`], with the fields of later releases.
+pub fn restore_backup_with(backup: BackupRef<'_>, request: &RestoreRequest) -> Call<BackupJob> {
+    backup.call(Method::POST, &["restore"]).body(request).returning()
 }
 
 /// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.

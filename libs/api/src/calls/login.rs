@@ -1,7 +1,7 @@
 //! Calls for logins, sessions and the OpenID provider.
 
 use super::{Call, Method};
-use crate::objects::{Login, LoginRequest, OidcSettings};
+use crate::objects::{Login, LoginRequest, MappingsChange, OidcClient, OidcSettings};
 
 /// Takes a step of a login through the provider. It needs no token.
 pub fn log_in(request: &LoginRequest) -> Call<Login> {
@@ -36,6 +36,16 @@ pub fn oidc() -> Call<OidcSettings> {
 /// Replaces the provider's settings. A change ends the sessions of all its users.
 pub fn set_oidc(settings: &OidcSettings) -> Call<OidcSettings> {
     Call::new(Method::POST, &["oidc"]).body(settings).returning()
+}
+
+/// Reads whether the cluster has a client secret.
+pub fn oidc_client() -> Call<OidcClient> {
+    Call::new(Method::GET, &["oidc", "client"]).returning()
+}
+
+/// Changes some mappings. That ends the sessions of all users.
+pub fn change_mappings(change: &MappingsChange) -> Call<OidcSettings> {
+    Call::new(Method::PATCH, &["oidc"]).body(change).returning()
 }
 
 /// Removes the provider, and ends the sessions of its users.

@@ -71,6 +71,10 @@ pub struct VolumeRequest {
     /// Checksums at rest. Default: the value of the class, or else on if the whole cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<Checksums>,
+    /// The first properties of the volume, other than those that begin with `stor/`. A repeated request does not
+    /// change them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 impl From<VolumeSpec> for VolumeRequest {
@@ -91,6 +95,7 @@ impl From<VolumeSpec> for VolumeRequest {
             wrapped_key: None,
             nodes: Vec::new(),
             checksums: None,
+            properties: BTreeMap::new(),
         }
     }
 }

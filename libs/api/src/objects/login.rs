@@ -14,7 +14,8 @@ pub struct OidcSettings {
     pub issuer: String,
     /// Client ID.
     pub client_id: String,
-    /// The secret of a confidential client. No response contains it.
+    /// The secret of a confidential client. No response contains it. If it is omitted, the stored one is kept as
+    /// long as the issuer and the client ID stay the same. An empty one removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
     /// PEM certificates that the provider is verified against, instead of the system's.
@@ -43,6 +44,28 @@ impl std::fmt::Debug for OidcSettings {
             .field("issuer", &self.issuer)
             .finish_non_exhaustive()
     }
+}
+
+/// How the cluster identifies itself to its provider.
+// Clients of release 0.3.0 reject a further field in `OidcSettings`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct OidcClient {
+    /// Whether a client secret is stored.
+    pub has_secret: bool,
+}
+
+/// A change of some mappings, which keeps the provider's other settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct MappingsChange {
+    /// The mappings to add. Each replaces those of its group.
+    #[serde(default)]
+    pub map: Vec<GroupMapping>,
+    /// The groups whose mappings are removed.
+    #[serde(default)]
+    pub unmap: Vec<String>,
 }
 
 /// The access of a group's members.
@@ -125,4 +148,17 @@ pub struct Session {
     pub created: String,
     /// When the session ends.
     pub expires_at: String,
+    /// The user's email address, if the provider has not verified it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unverified_email: Option<String>,
+}
+
+impl Session {
+    /// The user's name, followed by an unverified address.
+    pub fn label(&self) -> String {
+        match &self.unverified_email {
+            Some(address) => format!("{} (unverified: {address})", self.user),
+            None => self.user.clone(),
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! API objects for snapshots, snapshot replicas and restores.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -94,6 +96,10 @@ pub struct RestoreRequest {
     /// it. Default: any node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
+    /// The first properties of the volume, other than those that begin with `stor/`. A repeated request does not
+    /// change them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 impl From<RestoreSpec> for RestoreRequest {
@@ -109,6 +115,7 @@ impl From<RestoreSpec> for RestoreRequest {
             together: spec.together,
             min_in_sync: spec.min_in_sync,
             nodes: Vec::new(),
+            properties: BTreeMap::new(),
         }
     }
 }

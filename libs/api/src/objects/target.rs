@@ -202,6 +202,8 @@ impl Target {
                 let mut lines = vec![
                     format!("{node} -o new"),
                     format!("{node} -o update -n 'node.conn[0].timeo.noop_out_interval' -v 2"),
+                    // With Debian's default, the disk is missing after a reboot.
+                    format!("{node} -o update -n node.startup -v automatic"),
                 ];
                 if self.authentication {
                     lines.push(format!(
@@ -221,6 +223,20 @@ impl Target {
                     line.extend([" --dhchap-secret=", secret]);
                 }
                 vec![line]
+            }
+        }
+    }
+
+    /// What the administrator of a host must know beside [`Self::connect_commands`].
+    pub fn connect_advice(&self) -> Option<&'static str> {
+        match self.protocol {
+            TargetProtocol::Iscsi if self.authentication => Some(
+                "Discovery takes no CHAP, so give ESXi and oVirt a static target. A discovery by open-iscsi erases the \
+                 stored secret, so on Proxmox VE put it into /etc/iscsi/iscsid.conf.",
+            ),
+            TargetProtocol::Iscsi => None,
+            TargetProtocol::NvmeTcp => {
+                Some("The connection ends with a reboot, so run the command from a systemd unit.")
             }
         }
     }

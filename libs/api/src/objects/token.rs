@@ -145,12 +145,19 @@ pub struct TokenDetails {
     /// The networks in which a client of the LINSTOR API acts as this token without its secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<String>,
+    /// Who created the token, as the audit log names them. Absent for a token from release 0.3.0 or older.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 impl TokenDetails {
     /// Adds the source networks to a token.
     pub fn new(token: Token, networks: Vec<String>) -> Self {
-        Self { token, networks }
+        Self {
+            token,
+            networks,
+            creator: None,
+        }
     }
 }
 

@@ -22,6 +22,30 @@ pub struct WebhookSpec {
     /// PEM certificates that the receiver's certificate is verified against, instead of the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificates: Option<String>,
+    /// The form of the messages.
+    #[serde(default, skip_serializing_if = "WebhookFormat::is_standard")]
+    pub format: WebhookFormat,
+}
+
+/// The form of a webhook's messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum WebhookFormat {
+    /// The fields `type`, `timestamp`, `text` and `data`.
+    #[default]
+    Standard,
+    /// Only the field `text`, because most chat tools refuse the others.
+    Text,
+    /// An Adaptive Card, for a workflow of Microsoft Teams.
+    Teams,
+}
+
+impl WebhookFormat {
+    /// Whether this is the only format of release 0.3.0.
+    pub fn is_standard(&self) -> bool {
+        *self == Self::Standard
+    }
 }
 
 /// A webhook, without its secrets.
@@ -34,6 +58,9 @@ pub struct Webhook {
     pub origin: String,
     /// The lowest severity of a check that is reported.
     pub min_severity: Severity,
+    /// The form of its messages.
+    #[serde(default)]
+    pub format: WebhookFormat,
     /// The current leader's latest attempt to deliver a message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_delivery: Option<WebhookDelivery>,
@@ -48,6 +75,7 @@ impl Webhook {
             name,
             origin,
             min_severity,
+            format: WebhookFormat::Standard,
             last_delivery: None,
             revision,
         }
@@ -64,4 +92,7 @@ pub struct WebhookDelivery {
     pub delivered: bool,
     /// The receiver's status, or why there was no response.
     pub result: String,
+    /// The number of attempts in a row that have failed, including this one.
+    #[serde(default)]
+    pub failures: u32,
 }

@@ -9,6 +9,9 @@ use reqwest::header::{CONTENT_RANGE, RANGE};
 
 use super::Patience;
 
+/// Stands for the status 501 (Not Implemented), because `object_store` repeats a request after every status from 500.
+pub(super) const FINAL_NOT_IMPLEMENTED: u16 = 499;
+
 fn builder() -> reqwest::ClientBuilder {
     // reqwest panics without a default provider. An error means that one is installed already.
     #[expect(deprecated, reason = "all crates use the ring provider")]
@@ -91,6 +94,9 @@ impl HttpService for Service {
             && response.headers().contains_key(CONTENT_RANGE)
         {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        if response.status() == StatusCode::NOT_IMPLEMENTED {
+            *response.status_mut() = StatusCode::from_u16(FINAL_NOT_IMPLEMENTED).unwrap_or(response.status());
         }
         Ok(response)
     }

@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use object_store::{
 };
 use stor_host::root_cause;
 
-use super::http::Connector;
+use super::http::{Connector, FINAL_NOT_IMPLEMENTED};
 use super::{Backend, Mode, Object, ObjectPage, Part, Patience, tls, too_large};
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::{Credentials, Settings};
@@ -95,6 +96,8 @@ pub(crate) struct S3 {
     pub(crate) builder: AmazonS3Builder,
     /// The client for uploads, once the service has accepted one only without a checksum.
     without_checksums: OnceLock<AmazonS3>,
+    /// The service has rejected a conditional write as not implemented.
+    lacks_conditions: AtomicBool,
     /// The texts that no error may contain.
     secrets: Vec<String>,
     /// Names the proxy in errors. Empty without one.
@@ -118,7 +121,12 @@ fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (
 /// Returns the HTTP status of a failed request. `object_store` exposes it only as text.
 fn status(error: &object_store::Error) -> Option<u16> {
     let text = error.to_string();
-    text.split_once("status code: ")?.1.get(..3)?.parse().ok()
+    let status = text.split_once("status code: ")?.1.get(..3)?.parse().ok()?;
+    Some(if status == FINAL_NOT_IMPLEMENTED {
+        501
+    } else {
+        status
+    })
 }
 
 fn has_code(error: &object_store::Error, code: &str) -> bool {
@@ -203,6 +211,7 @@ impl S3 {
             client,
             builder,
             without_checksums: OnceLock::new(),
+            lacks_conditions: AtomicBool::new(false),
             secrets,
             route: settings
                 .public_proxy()
@@ -237,6 +246,20 @@ impl S3 {
             Err(second) => return Err(second),
         }
         Ok(())
+    }
+
+    /// Uploads unless the object exists. Returns `false` if the service does not implement that condition.
+    async fn upload_if_absent(&self, path: &Path, payload: &PutPayload) -> object_store::Result<bool> {
+        if self.lacks_conditions.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        match self.upload(path, payload, PutMode::Create).await {
+            Err(error) if is_unsupported(&error) => {
+                self.lacks_conditions.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
     }
 
     /// Returns the error code of a response, if it is safe to show.
@@ -324,9 +347,9 @@ impl Backend for S3 {
                 if self.exists(key).await? {
                     return Err(exists());
                 }
-                match self.upload(&path, &payload, PutMode::Create).await {
-                    Ok(()) => return Ok(()),
-                    Err(error) if is_unsupported(&error) => {}
+                match self.upload_if_absent(&path, &payload).await {
+                    Ok(true) => return Ok(()),
+                    Ok(false) => {}
                     Err(error) if is_unmet_condition(&error) => return Err(exists()),
                     Err(error) => return Err(failed(error)),
                 }
@@ -339,10 +362,10 @@ impl Backend for S3 {
 
     fn creates_exclusively<'a>(&'a self, key: &'a str, data: Bytes) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            match self.upload(&self.path(key)?, &data.into(), PutMode::Create).await {
+            match self.upload_if_absent(&self.path(key)?, &data.into()).await {
                 Err(error) if is_unmet_condition(&error) => Ok(true),
-                Err(error) if !is_unsupported(&error) => Err(self.classify("write", key, &error)),
-                Ok(()) | Err(_) => Ok(false),
+                Err(error) => Err(self.classify("write", key, &error)),
+                Ok(_) => Ok(false),
             }
         })
     }

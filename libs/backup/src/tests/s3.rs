@@ -156,14 +156,38 @@ async fn throttling_is_retried() {
 
 #[tokio::test]
 async fn service_without_conditional_writes_is_supported() {
-    let empty_listing = (200, "<ListBucketResult></ListBucketResult>".to_owned());
-    let mut responses = vec![failure(404, "NoSuchKey"), empty_listing, (404, String::new())];
-    responses.extend([
-        failure(501, "NotImplemented"),
-        failure(501, "NotImplemented"),
+    let (absent, stored, refused) = (
+        (404, String::new()),
         (200, String::new()),
-    ]);
-    create_with(responses, Patience::Background).await.unwrap();
+        failure(501, "NotImplemented"),
+    );
+    let responses = vec![
+        absent.clone(),
+        refused.clone(),
+        refused,
+        stored.clone(),
+        absent,
+        stored,
+    ];
+    let (settings, requests) = serve(responses).await;
+    let backend = connect(&settings, Patience::Background).await.unwrap();
+    for key in ["first", "second"] {
+        backend.put(key, vec!["data".into()], Mode::Create).await.unwrap();
+    }
+    // A refusal is not repeated, except once without the checksum, and it is remembered.
+    let uploads = requests.try_iter().filter(|head| head.starts_with("PUT"));
+    let headers: Vec<_> = uploads
+        .map(|head| {
+            (
+                head.contains("if-none-match"),
+                head.contains("x-amz-checksum-sha256"),
+            )
+        })
+        .collect();
+    assert_eq!(
+        headers,
+        [(true, true), (true, false), (false, true), (false, true)]
+    );
 }
 
 #[tokio::test]
@@ -171,8 +195,7 @@ async fn service_that_ignores_or_rejects_a_condition_is_not_exclusive() {
     for (responses, expected) in [
         (vec![failure(412, "PreconditionFailed")], true),
         (vec![(200, String::new())], false),
-        // A server error is repeated.
-        (vec![failure(501, "NotImplemented"); 20], false),
+        (vec![failure(501, "NotImplemented"); 2], false),
     ] {
         let backend = connect(&serve(responses).await.0, Patience::Interactive)
             .await

@@ -47,8 +47,13 @@ fn mount_reports_usage_grows_and_is_removed_without_its_server() -> anyhow::Resu
         client.restart_plugin()?;
         client.mount(false)?;
         let mounts = client.vm.run("grep ' /pod ' /proc/mounts")?;
-        let is_hard = mounts.contains("vers=4.2") && mounts.contains(",hard,");
+        let is_hard = mounts.contains("vers=4.1") && mounts.contains(",hard,");
         ensure!(is_hard && mounts.lines().count() == 1, "{mounts}");
+
+        // `ls -l` and `cp -a` list the extended attributes of every entry.
+        client
+            .vm
+            .run("mkfifo /pod/pipe && timeout --signal KILL 60 cp -a /pod/pipe /pod/copy")?;
 
         let before = client.bytes()?;
         ensure!((SIZE / 2..=SIZE).contains(&before.total), "{before:?}");

@@ -245,6 +245,7 @@ impl Apply<'_> {
         // The new volume belongs to neither the claim nor the schedule of the old one.
         let mut properties = source.properties.clone();
         properties.retain(|key, _| !key.starts_with(CLAIM_PREFIX) && key != SCHEDULE_PROPERTY);
+        properties.extend(new.properties.clone());
         self.store_properties(new.id, &properties).await?;
         let VolumeId(target) = new.id;
         let task = Task::Restore {

@@ -1,5 +1,7 @@
 //! The commands of snapshots, clones, restores and rollbacks.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -51,16 +53,20 @@ pub struct CloneSpec {
     #[serde(default)]
     #[serde(rename = "together")]
     pub affinity: Option<String>,
+    /// The first properties of the new volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 impl CloneSpec {
-    /// Whether both specs request the same clone, ignoring the generated IDs.
+    /// Whether both specs request the same clone, ignoring the generated IDs and the properties.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let (id, lineage) = (other.id, other.lineage);
         *other
             == Self {
                 id,
                 lineage,
+                properties: other.properties.clone(),
                 ..self.clone()
             }
     }

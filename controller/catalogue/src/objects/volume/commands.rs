@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stor_api::objects::Limits;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, View, VolumeId};
 
-use crate::feature_version::{CHECKSUMS, VOLUME_FORMATS, when};
+use crate::feature_version::{CHECKSUMS, INTEGRATIONS, VOLUME_FORMATS, when};
 
 /// The I/O rate limits that an engine enforces on a volume's clients. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -166,6 +166,9 @@ pub struct NewVolume {
     /// Whether it has checksums. One that is restored from a snapshot gets the setting of its source instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub checksums: bool,
+    /// Its first properties. They do not decide whether a repeated request matches.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 impl NewVolume {
@@ -174,6 +177,7 @@ impl NewVolume {
         self.format
             .required_version()
             .max(when(self.checksums, CHECKSUMS))
+            .max(when(!self.properties.is_empty(), INTEGRATIONS))
     }
 }
 

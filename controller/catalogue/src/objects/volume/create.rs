@@ -105,7 +105,11 @@ impl Apply<'_> {
             &new.spec.tenant,
             unformatted,
         );
-        self.run(INSERT_VOLUME, values).await
+        self.run(INSERT_VOLUME, values).await?;
+        if new.properties.is_empty() {
+            return Ok(());
+        }
+        self.store_properties(new.id, &new.properties).await
     }
 
     pub(crate) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {

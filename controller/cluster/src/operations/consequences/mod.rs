@@ -3,6 +3,7 @@
 //! Every dry run reports them, and clients only show them. They never refuse a request, because programs that were
 //! written for earlier releases do not know them.
 
+mod access;
 mod backups;
 mod class;
 mod data;
@@ -43,6 +44,7 @@ pub fn complete<'a>(
         io::add(view, action, &mut plan).await?;
         backups::add(view, action, &mut plan).await?;
         class::add(view, action, &mut plan).await?;
+        access::add(view, action, &mut plan).await?;
         Ok(plan)
     })
 }

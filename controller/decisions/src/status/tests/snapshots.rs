@@ -51,6 +51,7 @@ fn blocked_drain_reports_what_blocks_it() {
             mirrors: &[],
             mirror_groups: &[],
             damaged_backups: &[],
+            webhook_deliveries: &[],
             observed: &observed,
             node_rows: std::slice::from_ref(&drained),
             evacuation,

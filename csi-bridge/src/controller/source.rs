@@ -1,0 +1,52 @@
+//! The checks that a new claim can use the data of its source, which is copied as it is stored.
+
+use std::collections::BTreeMap;
+
+use stor_api::kubernetes::FILE_SYSTEM;
+use tonic::Status;
+
+use super::Controller;
+use super::parameters::Parameters;
+use crate::status_codes::status;
+use crate::volume_capability::FILE_SYSTEMS;
+
+impl Controller {
+    /// Calls [`check_source`] for a volume, or for the snapshots of a volume.
+    pub(super) async fn check_source_volume(
+        &self,
+        volume: &str,
+        parameters: &Parameters,
+    ) -> Result<(), Status> {
+        let details = self.client().volume_details(volume).await;
+        let details = details.map_err(|error| status(&error))?;
+        check_source(details.encrypted, &details.properties, parameters)
+    }
+}
+
+/// Rejects a clone or a restore whose StorageClass disagrees with its source.
+pub(super) fn check_source(
+    is_encrypted: bool,
+    properties: &BTreeMap<String, String>,
+    class: &Parameters,
+) -> Result<(), Status> {
+    // A block volume may hold any file system, and may be made from any.
+    let file_systems = [properties, &class.properties].map(|all| {
+        all.get(FILE_SYSTEM)
+            .filter(|kind| FILE_SYSTEMS.contains(&kind.as_str()))
+    });
+    match (is_encrypted, class.encrypted, file_systems) {
+        (false, true, _) => Err(Status::invalid_argument(
+            "the StorageClass is encrypted, but the source is not, and a copy cannot change that; create an \
+             empty claim and copy the data in a pod",
+        )),
+        (true, false, _) => Err(Status::invalid_argument(
+            "the source is encrypted, but the StorageClass is not; use a class with `encrypted: \"true\"` and the \
+             Secret of the source",
+        )),
+        (.., [Some(found), Some(wanted)]) if found != wanted => Err(Status::invalid_argument(format!(
+            "the source has an {found} file system, but the StorageClass has {wanted}; use a class with \
+             `csi.storage.k8s.io/fstype: {found}`"
+        ))),
+        _ => Ok(()),
+    }
+}
