@@ -56,6 +56,11 @@ fn login_through_an_openid_provider() -> anyhow::Result<()> {
 }
 
 #[test]
+fn login_through_glewlwyd() -> anyhow::Result<()> {
+    run_script("glewlwyd.mjs")
+}
+
+#[test]
 fn forms_change_only_what_was_edited() -> anyhow::Result<()> {
     run_script("edit.mjs")
 }
