@@ -223,6 +223,7 @@ mod list {
         MergeUnlocked "R17" "a partial write releases its lock between its read and its write";
         MergeUnrepaired "R17" "a partial write reads a divergent sector from any in-sync replica";
         NoResyncAtStart "R18" "a starting engine waits for a replica that it could replace";
+        AbsentSourceAwaited "R18" "a starting engine waits for the absent replica if the original has a damaged sector";
         AnyOriginal "R18" "a starting engine resyncs from a replica that lost its write cache";
         CopyOfOriginalCleaned "R18" "a region that is dirty on the original is declared clean on its copy";
         TargetCleanedAtStart "R18" "a starting engine clears a dirty bit that its resync target had before";

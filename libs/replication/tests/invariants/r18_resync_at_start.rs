@@ -2,11 +2,12 @@
 //! A starting engine that may not remove an absent replica resyncs another one in its place.
 
 use stor_replication::body::Body;
-use stor_replication::engine::{Event, State};
+use stor_replication::engine::{Event, IoError, State};
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::wire::{DIRTY_MAP, Kind, Status};
 
 use super::bench::{A, B, C, Rig, Sent, block, cache, lost, row};
+use super::stack::written;
 
 /// `A` is absent, `B` has promised with region 0 dirty, and `C` is out of sync in regions 0 and 1.
 fn takeover() -> Rig {
@@ -132,6 +133,38 @@ fn resync_starts_again_after_the_repair_if_the_absent_replica_returns() {
     rig.run(1000);
     rig.decide();
     assert_eq!(in_sync(&rig), [A, B, C]);
+}
+
+#[test]
+fn damaged_sector_of_the_original_fails_alone_until_the_absent_replica_returns() {
+    for is_dirty in [false, true] {
+        let mut stack = written(&[A, B, C]);
+        stack.kill(C);
+        stack.write(1, &[5]);
+        stack.settle();
+        if is_dirty {
+            stack.write(9, &[9]);
+        }
+        stack.kill(A);
+        stack.damage(B, 1, 99);
+        stack.restart(C);
+        stack.row.min_in_sync = 2;
+        stack.crash_engine();
+        stack.settle();
+        assert_eq!(stack.row.in_sync().collect::<Vec<_>>(), [B, C]);
+        assert_eq!(
+            (stack.read(1, 1), stack.read(2, 2)),
+            (Err(IoError::Media), Ok(vec![3, 4]))
+        );
+        stack.restart(A);
+        stack.settle();
+        let state = format!(
+            "dirty: {is_dirty}, disks {:?}, {:?}",
+            stack.on_disks(1),
+            stack.row
+        );
+        assert_eq!(stack.read(1, 1), Ok(vec![5]), "{state}");
+    }
 }
 
 #[test]

@@ -239,6 +239,14 @@ impl World {
         if state != State::Serving {
             return Some(format!("the engine is {state:?}"));
         }
+        // An idle engine learns of a reboot only when its connection times out, and may then remove the replica.
+        let mut conns = process.links.values().filter_map(|id| self.conns.get(id));
+        let satellite = |node: usize| self.nodes[node].satellite.as_ref().map(|one| one.process);
+        if conns
+            .any(|conn| conn.engine_side && conn.process.is_some() && conn.process != satellite(conn.node))
+        {
+            return Some("the engine has a connection to a satellite that has died".into());
+        }
         if self.clients.values().any(|client| !client.ops.is_empty()) {
             return Some("client requests are still pending".into());
         }

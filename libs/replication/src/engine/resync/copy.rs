@@ -60,8 +60,9 @@ pub(in crate::engine) struct CopyJob<P> {
     pub(in crate::engine) range: ByteRange,
     pub(in crate::engine) reason: Reason,
     pub(super) search: Search<P>,
-    /// The checksum that the current sector should have, according to the first source that failed to read it.
-    pub(super) expected: Option<u32>,
+    /// The confirmed entries of the sources that could not read the current sector. That of a source which got the
+    /// sector as damaged matches no data, so one entry is not enough (K8).
+    pub(super) expected: Vec<u32>,
     pub(super) salvage: Option<Salvage<P>>,
     /// The current sector is written as damaged.
     pub(super) damaged: bool,
@@ -86,7 +87,7 @@ impl<P> CopyJob<P> {
 
     /// Advances to the next part. Returns false after the last one.
     pub(super) fn next_part(&mut self) -> bool {
-        (self.acked, self.targets, self.expected, self.damaged) = (0, 0, None, false);
+        (self.acked, self.targets, self.expected, self.damaged) = (0, 0, Vec::new(), false);
         self.search.advance(self.range)
     }
 }
@@ -120,7 +121,7 @@ impl<P: Payload> Engine<P> {
             range,
             reason,
             search: Search::default(),
-            expected: None,
+            expected: Vec::new(),
             salvage: None,
             damaged: false,
             stage: Stage::Locking,
@@ -168,7 +169,13 @@ impl<P: Payload> Engine<P> {
                     .any(|(_, peer)| self.may_repair_from(peer, failed))
                     && !self.joiner_has_acked_writes()
             }
-            Reason::Resync(_) => self.in_sync_peers().all(|(_, peer)| failed & peer.bit != 0),
+            // A starting engine has only the original (R18), and must not wait for the replica that it replaces.
+            Reason::Resync(_) => self
+                .in_sync_peers()
+                .filter(|(replica, peer)| {
+                    self.may_copy_from(*replica, peer) || mutation!(AbsentSourceAwaited)
+                })
+                .all(|(_, peer)| failed & peer.bit != 0),
         };
         // Only the repair can determine the authoritative data of divergent blocks, and it needs this lock.
         // The resync copies these blocks later.

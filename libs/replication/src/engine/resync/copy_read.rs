@@ -83,7 +83,8 @@ impl<P: Payload> Engine<P> {
         let (part, reason) = (job.current_range(), job.reason);
         if !job.search.narrow(job.range) {
             job.search.failed |= bit;
-            job.expected = job.expected.or(entry);
+            job.expected
+                .extend(entry.filter(|entry| !job.expected.contains(entry)));
         }
         self.restart_copy(now, id, out);
         if matches!(reason, Reason::Repair | Reason::Resync(_)) {

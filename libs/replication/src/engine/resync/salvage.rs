@@ -1,7 +1,7 @@
 //! The copy of a sector that no source can read (K8).
 //!
 //! The job reads the sector from every replica, also from one that is out of date, and accepts damaged data. Data
-//! that matches the source's entry is correct wherever it comes from. Without such data, the job copies the damaged
+//! that matches a source's entry is correct wherever it comes from. Without such data, the job copies the damaged
 //! content and marks it, so that one sector does not stop a resync or a repair.
 
 use super::copy::Reason;
@@ -89,7 +89,10 @@ impl<P: Payload> Engine<P> {
                 Reason::Scrub { .. } => peer.is_authoritative(),
                 _ => job.search.failed & peer.bit != 0 && !peer.lost_writes,
             });
-            let matches = job.expected.is_some() && data.checksums().next() == job.expected;
+            let matches = data
+                .checksums()
+                .next()
+                .is_some_and(|sum| job.expected.contains(&sum));
             if matches || (is_source && flags & flags::DAMAGED == 0) {
                 job.source = None;
                 return self.write_copy(now, id, Some(data), out);
