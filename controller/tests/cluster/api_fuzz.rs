@@ -240,11 +240,14 @@ async fn catalogue(controller: &Controller) -> String {
     let mut view = controller.running.cluster().read_view().await.unwrap();
     // Skip the Raft tables: the log position also advances with entries that change nothing.
     let rows = dump(view.rows(), |table| table.starts_with("stor_raft")).await;
-    // A download of the catalogue is the one read that is audited. Any other audit entry remains a difference.
-    let is_download = |row: &str| row.contains("'GET /api/v1/backup','download-catalogue'");
+    // Only the reads of secrets are audited. Any other audit entry remains a difference.
+    let is_audited_read = |row: &str| {
+        row.contains("'GET /api/v1/backup','download-catalogue'")
+            || row.contains("/secrets','read the secrets of target ")
+    };
     let is_audit_count = |row: &str| row.starts_with("'audit','',");
     rows.split_inclusive('\n')
-        .filter(|row| !is_download(row) && !is_audit_count(row))
+        .filter(|row| !is_audited_read(row) && !is_audit_count(row))
         .collect()
 }
 
