@@ -117,7 +117,7 @@ async function webhook(page) {
   await sees(page, ".notice", /not delivered.*500/);
   status = 204;
   await press(page, "Test");
-  await sees(page, "tr", /chat\s*http:..127.0.0.1:\d+\s*error\s*delivered/);
+  await sees(page, "tr", /chat\s*http:..127.0.0.1:\d+\s*standard\s*error\s*delivered/);
   const { headers, body } = received;
   const signed = `${headers["webhook-id"]}.${headers["webhook-timestamp"]}.${body}`;
   assert.equal(headers["webhook-signature"], `v1,${createHmac("sha256", key).update(signed).digest("base64")}`);

@@ -60,7 +60,9 @@ async function protect(page) {
 /** Demotes, promotes and deletes `shop`. A standby with the same volume ID then takes over, as another cluster's would. */
 async function mirror(page) {
   await page.goto("/ui/mirrors");
-  await act(page, "Demote", { Schedule: "offsite" });
+  await act(page, "Demote", { "Group or schedule": "offsite" });
+  await sees(page, "main", "no other cluster reports a standby");
+  await follow(page, "Done");
   await sees(page, "tr", /shop\s*standby.*ago/s);
   await visit(page, "standby", ["/mirrors", "/volumes/shop", "/mirrors/shop"]);
   await act(page, "Promote");
@@ -77,6 +79,8 @@ async function mirror(page) {
   await inspect(page, "standby-force");
   await page.goto("/ui/mirrors/shop");
   await act(page, "Force promotion", { "To confirm": "force" });
+  await sees(page, "main", "the remote has no newer data");
+  await follow(page, "Done");
   await sees(page, "tr", /shop\s*primary/);
 }
 

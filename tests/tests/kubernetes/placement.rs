@@ -191,7 +191,7 @@ fn placement_follows_class(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let mut client = kubernetes.controller();
     for (bad_class, code) in [
         ("absent", Code::InvalidArgument),
-        ("nowhere", Code::ResourceExhausted),
+        ("nowhere", Code::FailedPrecondition),
     ] {
         let attributes = [("class", bad_class), ("iops", "7")];
         let request = csi::ControllerModifyVolumeRequest {

@@ -100,6 +100,8 @@ fn properties_are_split_and_trimmed(user: &User<'_>) -> anyhow::Result<()> {
     user.expect(0, "node set s3 --property zone=b_")?;
     user.prints("node list -l zone=b -o name", "s1\ns3\n")?;
     user.prints("get nodes -l zone=a,rack -o name", "s2\n")?;
+    user.expect(0, r"node set s1 --property opts=ro\,uid=0")?;
+    user.prints("get nodes -l opts,!uid -o name", "s1\n")?;
     user.expect(1, "volume create three 1Mi --replicas 3 --spread zone")?;
 
     user.expect(0, "node cordon s1 s2")?;
