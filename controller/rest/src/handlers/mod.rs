@@ -5,6 +5,7 @@ mod annotations;
 mod attachments;
 pub(crate) mod backup;
 mod ca_rotation;
+mod claims;
 mod classes;
 mod clones;
 mod controllers;
