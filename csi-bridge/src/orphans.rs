@@ -10,7 +10,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::Api;
-use kube::api::ListParams;
 use stor_api::client::Filter;
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
 use stor_api::objects::{VolumeDetails, VolumeState};
@@ -25,7 +24,6 @@ const PASS_TIMEOUT: Duration = Duration::from_mins(2);
 /// The provisioner retries at least every five minutes, so a younger volume may still get its PersistentVolume.
 const MIN_AGE: Duration = Duration::from_mins(15);
 const MAX_NAMED: usize = 5;
-const PAGE_SIZE: u32 = 500;
 
 /// Runs for as long as the process does. Cancel-safe.
 pub(crate) async fn report(cluster: &Cluster, stor: &ApiClient) -> Infallible {
@@ -47,16 +45,8 @@ async fn pass(cluster: &Cluster, stor: &ApiClient) -> anyhow::Result<()> {
     };
     let volumes = stor.current().volumes_with_details(&filter).await?;
     let api = Api::<PersistentVolume>::all(cluster.client.clone());
-    let (mut handles, mut params) = (BTreeSet::new(), ListParams::default().limit(PAGE_SIZE));
-    loop {
-        let page = api.list(&params).await?;
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        let sources = page.items.into_iter().filter_map(|one| one.spec?.csi);
-        handles.extend(sources.map(|source| source.volume_handle));
-        if params.continue_token.is_none() {
-            break;
-        }
-    }
+    let handles = kubernetes::list_all(&api, |one| Some(one.spec?.csi?.volume_handle)).await?;
+    let handles = handles.into_iter().collect();
     if let Some(message) = describe(&volumes, &handles, &cluster.tenant, Timestamp::now()) {
         let driver = ObjectReference {
             api_version: Some("storage.k8s.io/v1".to_owned()),

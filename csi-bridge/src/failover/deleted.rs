@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::Api;
-use kube::api::ListParams;
 use stor_api::objects::NodeState;
 use tokio::time::{Instant, timeout};
 
 use super::verdict::Report;
-use crate::kubernetes::Cluster;
 use crate::kubernetes::nodes::{Summaries, Summary};
+use crate::kubernetes::{Cluster, list_all};
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
-const PAGE_SIZE: u32 = 500;
 
 /// The result of the last search. Stor keeps the nodes that an autoscaler has removed, so a search is repeated only
 /// while it finds something.
@@ -75,17 +73,8 @@ impl DeletedNodes {
 /// Returns the driver's VolumeAttachments that are not being deleted. The API cannot select them. Cancel-safe.
 pub(super) async fn attachments(cluster: &Cluster) -> anyhow::Result<Vec<VolumeAttachment>> {
     let api = Api::<VolumeAttachment>::all(cluster.client.clone());
-    let (mut params, mut all) = (ListParams::default().limit(PAGE_SIZE), Vec::new());
-    loop {
-        let page = api.list(&params).await?;
-        all.extend(
-            page.items.into_iter().filter(|one| {
-                one.spec.attacher == cluster.driver && one.metadata.deletion_timestamp.is_none()
-            }),
-        );
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(all);
-        }
-    }
+    let is_live = |one: &VolumeAttachment| {
+        one.spec.attacher == cluster.driver && one.metadata.deletion_timestamp.is_none()
+    };
+    Ok(list_all(&api, |one| Some(one).filter(is_live)).await?)
 }

@@ -4,17 +4,21 @@ pub(crate) mod election;
 pub(crate) mod nodes;
 
 use std::convert::Infallible;
+use std::fmt::Debug;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{ObjectMeta, PostParams};
+use k8s_openapi::serde::de::DeserializeOwned;
+use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, Config};
 use tokio::sync::watch;
 
 use self::election::Election;
 use self::nodes::Summaries;
 use crate::identity::Health;
+
+const PAGE_SIZE: u32 = 500;
 
 /// What pod failover and the NFS exports share.
 pub(crate) struct Cluster {
@@ -100,6 +104,22 @@ pub(crate) async fn warn(client: &Client, object: &ObjectReference, reason: &str
     let events = Api::namespaced(client.clone(), namespace);
     if let Err(error) = events.create(&PostParams::default(), &event).await {
         tracing::warn!(%error, "cannot record the event");
+    }
+}
+
+/// Lists objects page by page, and keeps only what `pick` takes from each. Cancel-safe.
+pub(crate) async fn list_all<K: Clone + DeserializeOwned + Debug, T>(
+    api: &Api<K>,
+    pick: impl Fn(K) -> Option<T>,
+) -> kube::Result<Vec<T>> {
+    let (mut params, mut all) = (ListParams::default().limit(PAGE_SIZE), Vec::new());
+    loop {
+        let page = api.list(&params).await?;
+        all.extend(page.items.into_iter().filter_map(&pick));
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(all);
+        }
     }
 }
 
