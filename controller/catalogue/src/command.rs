@@ -592,7 +592,8 @@ commands! {
     CreateWebhook(spec: webhook::StoredWebhookSpec)
         => create_webhook(spec), since TEAMS.max(when(!spec.format.is_standard(), INTEGRATIONS));
     /// Replaces the outbox of a webhook.
-    AdvanceWebhook(args: webhook::AdvanceWebhook) => advance_webhook(args), since TEAMS;
+    AdvanceWebhook(args: webhook::AdvanceWebhook)
+        => advance_webhook(args), since TEAMS.max(when(args.outbox.failure.is_some(), INTEGRATIONS));
     /// Deletes a webhook and its undelivered message.
     DeleteWebhook {
         /// Webhook name.

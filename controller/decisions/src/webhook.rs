@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use stor_api::objects::{Check, Severity};
+use stor_api::objects::{Check, Severity, WebhookDelivery};
 use stor_catalogue::webhook::Reported;
 
 /// A check with more objects lists none, so that a resync of 1,000 volumes is not reported volume by volume.
@@ -15,6 +15,13 @@ const MAX_OBJECTS: usize = 20;
 const MAX_ATTEMPTS: u32 = 15;
 /// The longest pause between attempts, as a multiple of the delay.
 const MAX_BACKOFF: u32 = 10;
+/// A single failure is left to the first retry.
+const MIN_FAILURES: u32 = 2;
+
+/// Whether a receiver counts as failing after this attempt.
+pub fn is_failing(last: &WebhookDelivery) -> bool {
+    last.failures >= MIN_FAILURES
+}
 
 /// A difference for the checks with one code.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,6 +3,7 @@
 //! Every login reads the provider's metadata and keys again, so a rotated key needs no cache to expire. Nothing of
 //! the provider's tokens is kept. Non-goals: refresh tokens, encrypted ID tokens, and logout at the provider.
 
+mod claims;
 mod id_token;
 
 use futures_util::future::BoxFuture;
@@ -19,6 +20,8 @@ use reqwest::Url;
 use reqwest::header::AUTHORIZATION;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+pub use self::claims::trusted_claim;
 
 /// Maximum size of a response of the provider.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -244,7 +247,7 @@ impl Provider {
     }
 
     /// Exchanges a code for the verified claims of its user. Many providers leave claims out of the ID token, so
-    /// the user info is added if one of `wanted` is missing. The first of them is optional.
+    /// the user info is added if one of `wanted` is incomplete. The first of them is optional.
     pub fn claims<'a>(
         &'a self,
         attempt: &'a Attempt,
@@ -295,7 +298,7 @@ impl Provider {
             };
             let mut claims = id_token::verify(&tokens.extra_fields().id_token, &keys, &expected)
                 .map_err(|reason| Error::Refused(format!("the ID token {reason}")))?;
-            let [lacks_optional, lacks_required] = wanted.map(|name| claim(&claims, name).is_none());
+            let [lacks_optional, lacks_required] = wanted.map(|name| claims::is_incomplete(&claims, name));
             let Some(url) = metadata
                 .userinfo_endpoint
                 .filter(|_| lacks_optional || lacks_required)
@@ -306,21 +309,16 @@ impl Provider {
                 self.get(&url, Some(tokens.access_token().secret())).await,
                 claims.as_object_mut(),
             ) {
-                (Ok(Value::Object(mut info)), Some(verified)) if verified.get("sub") == info.get("sub") => {
-                    info.append(verified);
-                    return Ok(info.into());
+                (Ok(Value::Object(info)), Some(verified)) if verified.get("sub") == info.get("sub") => {
+                    claims::merge(verified, info);
                 }
                 (Err(error), _) if lacks_required => return Err(error),
+                (Ok(_), _) if lacks_required => {
+                    return Err(Error::Provider("its user info is not about this user".to_owned()));
+                }
                 _ => {}
             }
             Ok(claims)
         })
     }
-}
-
-/// Looks up a claim by its name, or by a path with dots such as `realm_access.roles`.
-pub fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
-    claims
-        .get(name)
-        .or_else(|| name.split('.').try_fold(claims, |object, key| object.get(key)))
 }

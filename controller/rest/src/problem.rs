@@ -450,7 +450,7 @@ impl From<Rejected> for Failure {
                     "delete or shorten annotations that are not needed"
                 } else {
                     "delete volumes or snapshots that are not needed, or ask an administrator to raise the \
-                 quota: storctl tenant set NAME --quota SIZE"
+                 quota: storctl tenant set NAME with --quota, --volumes or --snapshots"
                 })
             }
             Rejected::Revision { .. } => Self::new(StatusCode::PRECONDITION_FAILED, "changed", title)

@@ -202,3 +202,45 @@ async fn new_leader_resumes_the_delivery_and_reports_the_cleared_check() {
     assert_eq!(next.1["data"]["checks"], cleared);
     controller.running.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_reports_a_receiver_as_failing_until_a_delivery() {
+    let (_root, mut controllers) = cluster(1).await;
+    let controller = restart(controllers.remove(0)).await;
+    let client = controller.client();
+    let (broken, mut working) = (Receiver::start().await, Receiver::start().await);
+    broken.status.store(500, Ordering::SeqCst);
+    // No check is an error, so only the tests reach this receiver.
+    let mut quiet = broken.spec("broken");
+    quiet.min_severity = Some(stor_api::objects::Severity::Error);
+    for spec in [quiet, working.spec("working")] {
+        client.send(calls::create_webhook(&spec)).await.unwrap();
+    }
+    // Returns what the working receiver is told about the other, until a message names `code`.
+    let mut states_until = async |code: &str| {
+        let mut states = Vec::new();
+        loop {
+            let body = working.next().await.1;
+            let checks = body["data"]["checks"].as_array().unwrap();
+            let about_webhooks = checks.iter().filter(|check| check["code"] == "WEBHOOK_FAILING");
+            states.extend(about_webhooks.map(|check| check["state"].clone()));
+            if checks.iter().any(|check| check["code"] == code) {
+                return states;
+            }
+        }
+    };
+    for _ in 0..2 {
+        client.send(calls::test_webhook("broken")).await.unwrap();
+    }
+    assert_eq!(states_until("WEBHOOK_FAILING").await, ["appeared"]);
+
+    let controller = restart(controller).await;
+    let client = controller.client();
+    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    assert!(!states_until("NODE_NEW").await.contains(&json!("cleared")));
+
+    broken.status.store(200, Ordering::SeqCst);
+    client.send(calls::test_webhook("broken")).await.unwrap();
+    assert_eq!(states_until("WEBHOOK_FAILING").await, ["cleared"]);
+    controller.running.stop().await;
+}

@@ -64,8 +64,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Whether the selector of [`crate::Action::EndSession`] covers this session.
-    pub fn is_selected_by(&self, selector: &str) -> bool {
+    fn is_selected_by(&self, selector: &str) -> bool {
         match selector.split_once(':') {
             Some(("subject", id)) => self.subject.as_deref() == Some(id),
             Some(("user", user)) => {
@@ -97,6 +96,20 @@ pub fn session<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, O
 /// Loads the sessions that have not expired at `now`, ordered by ID.
 pub fn sessions<'a>(conn: &'a mut SqliteConnection, now: &'a str) -> Loading<'a, Vec<Session>> {
     query(SESSIONS, now).all(conn)
+}
+
+/// Loads the sessions that the selector of [`crate::Action::EndSession`] covers, even if they have expired. A user's
+/// sessions include those under an earlier name.
+pub async fn selected_sessions(conn: &mut SqliteConnection, selector: &str) -> Result<Vec<Session>> {
+    let all = sessions(conn, "").await?.into_iter();
+    let (mut selected, mut others): (Vec<_>, Vec<_>) = all.partition(|one| one.is_selected_by(selector));
+    if selector.starts_with("user:") {
+        others.retain(|other| {
+            other.subject.is_some() && selected.iter().any(|one| one.subject == other.subject)
+        });
+        selected.append(&mut others);
+    }
+    Ok(selected)
 }
 
 /// Loads the provider's settings and their revision.
@@ -155,8 +168,7 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn end_session(&mut self, id: &str) -> ApplyResult {
-        let mut found = sessions(self.conn, "").await?;
-        found.retain(|one| one.is_selected_by(id));
+        let found = selected_sessions(self.conn, id).await?;
         if found.is_empty() {
             return Err(Object::new(Kind::Session, id).not_found());
         }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Row, SqliteConnection};
-use stor_api::objects::{Secret, Severity, WebhookFormat};
+use stor_api::objects::{Secret, Severity, WebhookDelivery, WebhookFormat};
 
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, json, malformed, query, statements};
@@ -71,6 +71,9 @@ pub struct Outbox {
     pub delivered: BTreeMap<String, Reported>,
     /// The newest message, until it is delivered or dropped.
     pub pending: Option<Message>,
+    /// The attempt with which the receiver began to count as failing, until one succeeds. A new leader starts from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<WebhookDelivery>,
 }
 
 impl Outbox {
@@ -86,6 +89,7 @@ impl Outbox {
             reported: known.clone(),
             delivered: known.clone(),
             pending: None,
+            failure: self.failure.clone().filter(|_| !is_delivered),
         }
     }
 }

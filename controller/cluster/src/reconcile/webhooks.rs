@@ -8,8 +8,10 @@ use futures_util::future::join_all;
 use serde_json::json;
 use stor_api::objects::{Status, WebhookFormat};
 use stor_catalogue::Action;
+use stor_catalogue::cluster::feature_version;
+use stor_catalogue::feature_version::INTEGRATIONS;
 use stor_catalogue::webhook::{AdvanceWebhook, Message, Outbox, Webhook, webhooks};
-use stor_decisions::webhook::{Change, Timers, failing};
+use stor_decisions::webhook::{Change, Timers, failing, is_failing};
 
 use super::status::summarize;
 use super::{Pass, Task, Trigger};
@@ -96,12 +98,20 @@ impl Task for Webhooks {
             if self.unused_at == applied {
                 return Ok(Vec::new());
             }
-            let rows = webhooks(cluster.local_read_view().await?.rows()).await?;
+            let mut view = cluster.local_read_view().await?;
+            let rows = webhooks(view.rows()).await?;
+            let stores_failures = feature_version(view.rows()).await? >= INTEGRATIONS;
+            drop(view);
             self.timers
                 .retain(|name, _| rows.iter().any(|row| row.spec.name == *name));
             if rows.is_empty() {
                 self.unused_at = applied;
                 return Ok(Vec::new());
+            }
+            // Alone in their pass, because a second change of an outbox would expect an outdated revision.
+            let failures = sync_failures(cluster, &rows);
+            if stores_failures && !failures.is_empty() {
+                return Ok(failures);
             }
             // The read also confirms the leadership before anything is sent.
             let mut triage = cluster.triage(cluster.read_view().await?).await?;
@@ -117,6 +127,38 @@ impl Task for Webhooks {
             Ok(actions)
         })
     }
+}
+
+/// Stores which receivers are failing, and continues from what an earlier leader has stored. Only a delivery ends a
+/// failure, or a change of the leader would report it as cleared.
+fn sync_failures(cluster: &Cluster, rows: &[Webhook]) -> Vec<Action> {
+    let mut deliveries = cluster.webhook_deliveries();
+    let mut actions = Vec::new();
+    for row in rows {
+        if let Some(stored) = &row.outbox.failure {
+            let last = deliveries
+                .entry(row.spec.name.clone())
+                .or_insert_with(|| stored.clone());
+            if !last.delivered {
+                last.failures = last.failures.max(stored.failures);
+            }
+        }
+        let failure = deliveries
+            .get(&row.spec.name)
+            .filter(|last| is_failing(last))
+            .cloned();
+        if failure.is_some() != row.outbox.failure.is_some() {
+            actions.push(advance(
+                row,
+                Outbox {
+                    failure,
+                    ..row.outbox.clone()
+                },
+                false,
+            ));
+        }
+    }
+    actions
 }
 
 fn advance(row: &Webhook, outbox: Outbox, dropped: bool) -> Action {

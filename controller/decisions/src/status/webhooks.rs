@@ -3,14 +3,10 @@
 use stor_api::objects::{Check, Severity, WebhookDelivery};
 
 use super::check::check;
-
-/// A single failure is left to the first retry.
-const MIN_FAILURES: u32 = 2;
+use crate::webhook::is_failing;
 
 pub(super) fn checks(deliveries: &[(String, WebhookDelivery)]) -> impl Iterator<Item = Check> {
-    let failing = deliveries
-        .iter()
-        .filter(|(_, last)| last.failures >= MIN_FAILURES);
+    let failing = deliveries.iter().filter(|(_, last)| is_failing(last));
     failing.map(|(name, last)| {
         check(
             "WEBHOOK_FAILING",

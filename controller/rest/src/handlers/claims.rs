@@ -4,20 +4,13 @@ use axum::http::StatusCode;
 use serde_json::Value;
 use stor_api::objects::OidcSettings;
 use stor_catalogue::api_token::Role;
-use stor_oidc::claim;
+use stor_oidc::trusted_claim;
 
 use crate::auth::authorize::Authorized;
 use crate::problem::Failure;
 
 pub(super) fn claim_names(settings: &OidcSettings) -> [&str; 2] {
     [&settings.name_claim, &settings.groups_claim].map(|name| name.as_deref().unwrap_or_default())
-}
-
-/// Looks up a claim that may be relied on. A user could enter another person's address.
-fn trusted<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
-    let flag = claims.get("email_verified");
-    let is_unverified = name == "email" && flag.is_some_and(|flag| flag == false || flag == "false");
-    claim(claims, name).filter(|_| !is_unverified)
 }
 
 /// Who has logged in.
@@ -36,12 +29,12 @@ impl User {
             Some(format!("{:.200}", stor_input::text::printable(text)))
         };
         let subject = claims.get("sub");
-        let name = text(trusted(claims, name_claim)).or(text(subject));
+        let name = text(trusted_claim(claims, name_claim)).or(text(subject));
         Self {
             actor: format!("user {}", name.unwrap_or_default()),
             // The standard allows 255 characters.
             subject: format!("{:.255}", subject.and_then(Value::as_str).unwrap_or_default()),
-            unverified_email: text(claims.get("email")).filter(|_| trusted(claims, "email").is_none()),
+            unverified_email: text(claims.get("email")).filter(|_| trusted_claim(claims, "email").is_none()),
         }
     }
 }
@@ -49,7 +42,7 @@ impl User {
 /// The user's highest role, or else the first of its tenants.
 pub(super) fn access(settings: &OidcSettings, claims: &Value, user: &User) -> Result<Authorized, Failure> {
     let ([_, groups_claim], name) = (claim_names(settings), user.actor.clone());
-    let groups = match trusted(claims, groups_claim) {
+    let groups = match trusted_claim(claims, groups_claim) {
         Some(Value::Array(all)) => all.as_slice(),
         one => one.map_or(&[][..], std::slice::from_ref),
     };

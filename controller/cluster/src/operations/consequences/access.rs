@@ -11,8 +11,7 @@ use crate::operations::{Result, webhook};
 pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
     match action {
         Action::EndSession { name } if name.starts_with("user:") => {
-            let sessions = login::sessions(view.rows(), "").await?.into_iter();
-            let selected = sessions.filter(|one| one.is_selected_by(name));
+            let selected = login::selected_sessions(view.rows(), name).await?.into_iter();
             for actor in selected.map(|one| one.actor).collect::<BTreeSet<_>>() {
                 let tokens = api_token::created_by(view.rows(), &actor).await?.join(" ");
                 if !tokens.is_empty() {
