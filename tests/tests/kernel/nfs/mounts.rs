@@ -55,6 +55,14 @@ fn mount_reports_usage_grows_and_is_removed_without_its_server() -> anyhow::Resu
             .vm
             .run("mkfifo /pod/pipe && timeout --signal KILL 60 cp -a /pod/pipe /pod/copy")?;
 
+        // IDs of 4 and 8 digits have no padding in a request.
+        client.vm.run(
+            "for id in 999 1000 4242 65534 10000000 1000680000; do for _ in 1 2 3; do
+              chown 0:0 /pod/copy && chown $id /pod/copy && chgrp $id /pod/copy && chown $id:$id /pod/pipe &&
+                [ $(stat -c %u:%g /pod/{copy,pipe} | uniq) = $id:$id ] || exit
+            done; done",
+        )?;
+
         let before = client.bytes()?;
         ensure!((SIZE / 2..=SIZE).contains(&before.total), "{before:?}");
         client
