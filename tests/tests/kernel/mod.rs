@@ -28,3 +28,4 @@ mod thin_snapshots;
 mod thin_sparse;
 mod thin_steps;
 mod ublk;
+mod xfstests;

@@ -5,6 +5,7 @@ mod client;
 mod failover;
 mod mounts;
 mod server;
+mod xfstests;
 
 use std::fs;
 use std::path::PathBuf;

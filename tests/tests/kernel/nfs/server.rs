@@ -15,6 +15,7 @@ use stor_tests::{process, wait};
 
 use super::{Export, NODES};
 
+pub(super) const GANESHA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nfs/ganesha");
 const STATUS_PORT: u16 = 2050;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,7 +56,7 @@ impl<'a> Server<'a> {
             .arg(built(PROGRAM)?)
             .args(["nfs-server", "--volume", claim.id()])
             .args(["--fs-type", claim.access.file_system.unwrap_or_default()])
-            .args(["--ganesha", concat!(env!("CARGO_MANIFEST_DIR"), "/nfs/ganesha")])
+            .args(["--ganesha", GANESHA])
             .arg("--satellite")
             .arg(kubernetes.node(node)?.state.join("local.sock"))
             .arg("--clients-file")
