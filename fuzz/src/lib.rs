@@ -115,6 +115,13 @@ pub const ENTRIES: &[Entry] = &[
     #[cfg(feature = "daemons")]
     entry("backup-settings", stor_backup::fuzzing::settings, 256, 64 << 10),
     #[cfg(feature = "daemons")]
+    entry(
+        "tls-records",
+        stor_satellite_network::channel::fuzzing::records,
+        0,
+        32 << 20,
+    ),
+    #[cfg(feature = "daemons")]
     entry("wrapped-key", encryption::wrapped_key, 16, 8 << 10),
     #[cfg(feature = "daemons")]
     entry("yaml", yaml::file, 4 << 10, 64 << 10),

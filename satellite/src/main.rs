@@ -14,6 +14,7 @@ use stor_config::Arguments;
 use stor_host::{allocator, logging, process};
 use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
+use stor_replication::replica::CacheBudget;
 use stor_replication::resync_queue::DEFAULT_SLOTS;
 use stor_satellite::agent::{self, AgentError, Options, ShutdownMode};
 use stor_satellite::attach::{fuse_keeper, transports};
@@ -142,9 +143,10 @@ struct Run {
     /// Maximum number of threads that serve replicas, from 1 to 64; by default, half of the cores, at most 8.
     #[arg(long, env = "STOR_DATA_THREADS", value_name = "N", value_parser = data_threads)]
     data_threads: Option<usize>,
-    /// Memory for the checksums of all replicas, at least 1Mi; 1Mi covers about 1Gi of data in use.
-    #[arg(long, env = "STOR_CHECKSUM_CACHE", value_name = "SIZE", default_value = "256Mi", value_parser = checksum_cache)]
-    checksum_cache: usize,
+    /// Memory for the checksums of all replicas, at least 1Mi; 1Mi covers about 1Gi of data in use. By default, a
+    /// sixteenth of the memory, and at least 256Mi.
+    #[arg(long, env = "STOR_CHECKSUM_CACHE", value_name = "SIZE", value_parser = checksum_cache)]
+    checksum_cache: Option<usize>,
     /// How long a busy volume's threads may poll before they sleep, up to 1000; 0 turns polling off.
     #[arg(
         long,
@@ -377,7 +379,9 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         data_listen: run.data_listen,
         data_address,
         data_threads: run.data_threads,
-        checksum_cache: run.checksum_cache,
+        checksum_cache: run
+            .checksum_cache
+            .unwrap_or_else(|| CacheBudget::default_for(stor_host::memory::limit())),
         max_poll: Duration::from_micros(run.max_poll_microseconds),
         device_dir: run.device_dir,
         key_dir: run.key_dir,

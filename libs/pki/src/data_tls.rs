@@ -94,6 +94,8 @@ impl DataSettings {
             .with_custom_certificate_verifier(Arc::new(ClusterVerifier::ignoring_validity(servers, &revoked)))
             .with_client_auth_cert(chain, credentials.key.clone_key())?;
         client.resumption = Resumption::disabled();
+        // Engines and replica servers encrypt the records themselves, to avoid copies.
+        (server.enable_secret_extraction, client.enable_secret_extraction) = (true, true);
         Ok(Self { server, client })
     }
 

@@ -32,7 +32,6 @@ use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, Repl
 use crate::range::{BLOCK, MAX_VOLUME, REGION, SECTOR};
 use crate::reader::Reader;
 use crate::sector_runs::SectorRuns;
-use crate::wire::crc32c;
 
 /// Size of a page in bytes. If a disk tears the write of a page, the other copy is still intact.
 pub const PAGE: usize = 4096;
@@ -160,19 +159,23 @@ pub fn encode_page(id: PageId, volume: VolumeId, replica: ReplicaId, seq: u64, b
     } else {
         1
     };
-    let mut bytes = Vec::with_capacity(PAGE);
-    bytes.extend(MAGIC.to_le_bytes());
-    bytes.extend([version, id.kind(), 0, 0]);
-    bytes.extend(id.index().to_le_bytes());
-    bytes.extend(seq.to_le_bytes());
-    bytes.extend(replica.0.to_le_bytes());
-    bytes.extend([0; 4]);
-    bytes.extend(volume.0.as_bytes());
-    bytes.extend([0; 16]);
-    bytes.extend_from_slice(body);
-    bytes.resize(PAGE, 0);
     let mut page: Page = Box::new([0; PAGE]);
-    page.copy_from_slice(&bytes);
+    let mut rest = page.as_mut_slice();
+    for field in [
+        &MAGIC.to_le_bytes()[..],
+        &[version, id.kind(), 0, 0],
+        &id.index().to_le_bytes(),
+        &seq.to_le_bytes(),
+        &replica.0.to_le_bytes(),
+        &[0; 4],
+        volume.0.as_bytes(),
+        &[0; 16],
+        body.get(..BODY).unwrap_or(body),
+    ] {
+        if let Some(space) = rest.split_off_mut(..field.len()) {
+            space.copy_from_slice(field);
+        }
+    }
     let crc = page_crc(&page);
     page.iter_mut()
         .skip(60)
@@ -260,9 +263,11 @@ pub fn newest<'a>(a: PageCopy<'a>, b: PageCopy<'a>) -> PageCopy<'a> {
 }
 
 fn page_crc(page: &[u8; PAGE]) -> u32 {
-    let mut copy = *page;
-    copy.iter_mut().skip(60).take(4).for_each(|byte| *byte = 0);
-    crc32c(&copy)
+    let mut crc = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    for part in [&page[..60], &[0; 4], &page[64..]] {
+        crc.update(part);
+    }
+    u32::try_from(crc.finalize()).unwrap_or_default()
 }
 
 /// The contents of a replica's superblock.

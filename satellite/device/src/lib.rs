@@ -7,6 +7,7 @@
 pub mod blockdev;
 pub mod buffer;
 pub mod clock;
+pub mod crc;
 pub mod device_mapper;
 mod devnode;
 pub mod extent_map;

@@ -1,4 +1,8 @@
-//! The limit on what one connection may add to an iteration of an event loop.
+//! The limits on what one connection may add to an iteration of an event loop.
+
+/// The size of a receive that is expected to end in a large payload. It has room for a few headers. Whatever it gets
+/// of the payload must be copied to the payload's own buffer.
+pub const LOOKAHEAD: usize = 512;
 
 /// Four large requests share the fixed costs of a batch, and still fit in the CPU's cache.
 const MAX_BYTES: usize = 512 << 10;

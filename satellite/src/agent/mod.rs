@@ -202,7 +202,7 @@ pub async fn run(
             .with_max_poll(options.max_poll)
     });
     if let Some(server) = &server {
-        tracing::info!(address = %server.address(), data_threads = server.data_threads(), "replica server started");
+        tracing::info!(address = %server.address(), data_threads = server.data_threads(), checksum_cache = options.checksum_cache, "replica server started");
         server.set_max_resyncs(options.max_resyncs);
     }
     let hello = proto::Hello {

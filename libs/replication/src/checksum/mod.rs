@@ -38,6 +38,43 @@ pub fn of_sectors(data: &[u8]) -> impl Iterator<Item = u32> {
     data.chunks(SECTOR_LEN).map(|sector| from_crc(crc32c(sector)))
 }
 
+/// The CRC32C of consecutive sectors, collected from their checksums without a second pass over the data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WholeCrc(pub u32);
+
+impl FromIterator<u32> for WholeCrc {
+    fn from_iter<I: IntoIterator<Item = u32>>(checksums: I) -> Self {
+        // A checksum is the linear part of a sector's CRC. The register's earlier value adds to it independently.
+        Self(
+            !checksums
+                .into_iter()
+                .fold(u32::MAX, |register, checksum| after_sector(register) ^ checksum),
+        )
+    }
+}
+
+/// Returns the CRC register after a sector of zeroes.
+fn after_sector(register: u32) -> u32 {
+    let bits = AFTER_SECTOR.iter().enumerate();
+    bits.fold(0, |sum, (bit, image)| {
+        sum ^ (image & (register >> bit & 1).wrapping_neg())
+    })
+}
+
+/// What each bit of the CRC register becomes during a sector of zeroes.
+#[expect(clippy::indexing_slicing, reason = "the compiler evaluates it")]
+const AFTER_SECTOR: [u32; 32] = {
+    let (mut images, mut value, mut power) = ([0; 32], 1 << 31, 0);
+    while power < SECTOR_LEN * 8 + 32 {
+        if power >= SECTOR_LEN * 8 {
+            images[31 - power % 32] = value;
+        }
+        value = (value >> 1) ^ ((value & 1) * 0x82f6_3b78);
+        power += 1;
+    }
+    images
+};
+
 /// Returns the entry that marks a sector with this checksum as damaged, even in an unconfirmed region (K8).
 pub const fn damaged(checksum: u32) -> u32 {
     !checksum
@@ -86,24 +123,33 @@ pub fn span_of(index: u64) -> ByteRange {
 /// Encodes table page `index`.
 pub fn encode_table_page(index: u64, entries: &Entries) -> StoredPage {
     let id = PageId::Table(index);
+    let mut body = [[0; 4]; ENTRIES];
+    for (bytes, entry) in body.iter_mut().zip(entries) {
+        *bytes = entry.to_le_bytes();
+    }
     StoredPage {
         id,
         offset: id.offset(false),
-        page: encode(id, 0, entries.map(u32::to_le_bytes).as_flattened()),
+        page: encode(id, 0, body.as_flattened()),
     }
 }
 
 /// Decodes table page `index`. Returns `None` if it is damaged. An occupied page is never blank.
 pub fn decode_table_page(index: u64, bytes: &[u8]) -> Option<Entries> {
+    let mut entries = [0; ENTRIES];
+    decode_table_page_into(index, bytes, &mut entries).then_some(entries)
+}
+
+/// Like [`decode_table_page`], without a copy. Returns false, and leaves `entries` alone, if the page is damaged.
+pub(crate) fn decode_table_page_into(index: u64, bytes: &[u8], entries: &mut Entries) -> bool {
     let copy = decode_copy(bytes, PageId::Table(index), VolumeId::default(), ReplicaId(0));
     let PageCopy::Valid { body, .. } = copy else {
-        return None;
+        return false;
     };
-    let mut entries = [0; ENTRIES];
     for (entry, bytes) in entries.iter_mut().zip(body.as_chunks().0) {
         *entry = u32::from_le_bytes(*bytes);
     }
-    Some(entries)
+    true
 }
 
 fn encode(id: PageId, seq: u64, body: &[u8]) -> Page {

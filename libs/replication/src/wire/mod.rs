@@ -469,9 +469,14 @@ impl TryFrom<&[u8; HEADER]> for Framed {
 
 impl Framed {
     /// Verifies the payload against the checksum in the header, and returns the checksum.
-    //= docs/dev/replication.md#R14
     pub fn check(&self, payload: &[u8]) -> Result<u32, WireError> {
-        let (found, expected) = (crc32c(payload), self.payload_crc);
+        self.check_crc(crc32c(payload))
+    }
+
+    /// Like [`Framed::check`], for a payload whose CRC32C is `found`.
+    //= docs/dev/replication.md#R14
+    pub fn check_crc(&self, found: u32) -> Result<u32, WireError> {
+        let expected = self.payload_crc;
         if found == expected || mutation!(PayloadNotChecked) {
             Ok(found)
         } else {

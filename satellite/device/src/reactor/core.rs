@@ -17,7 +17,7 @@ use crate::buffer::Buf;
 
 /// Maximum number of empty segment vectors cached for later sends, and the maximum capacity of each.
 const MAX_SPARE_VECTORS: usize = 32;
-const MAX_SPARE_CAPACITY: usize = 64;
+const MAX_SPARE_CAPACITY: usize = 128;
 
 /// Limits on the reads, writes and flushes that a pool has in the backend. The per-file limit matches the
 /// queue depth of a ublk device.

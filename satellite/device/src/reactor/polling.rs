@@ -14,6 +14,10 @@ const FULL_LEVEL: u32 = 14;
 const TOP_LEVEL: u32 = 32;
 const LEVELS_PER_LONG_WAIT: u32 = 6;
 
+/// With more requests in flight, their work hides the time to wake up. Polling then gains nothing, and takes a core
+/// from the processes that serve them.
+const MAX_DEPTH: usize = 4;
+
 /// A poll that takes this long has yielded to a task that used its whole time slice.
 const DISPLACED: Duration = Duration::from_millis(1);
 /// An event lets a sleeping thread preempt such a task, but not a polling one. Polling then pauses for this
@@ -25,11 +29,17 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Polling {
     /// The largest window. Zero turns polling off.
     pub(super) max: Duration,
+    /// The number of requests in flight.
+    pub(super) depth: usize,
     level: u32,
     paused_until: Option<Instant>,
 }
 
 impl Polling {
+    pub(super) fn is_off(&self) -> bool {
+        self.max.is_zero() || self.depth > MAX_DEPTH
+    }
+
     pub(super) fn window(&self, now: Instant) -> Duration {
         if self.level < FIRST_LEVEL || self.paused_until.is_some_and(|until| now < until) {
             return Duration::ZERO;
@@ -81,6 +91,21 @@ mod tests {
         assert_eq!(polling.window(now), MAX);
         (0..3).for_each(|_| polling.waited(LONG));
         assert_eq!(polling.window(now), Duration::ZERO);
+    }
+
+    #[test]
+    fn deep_queue_never_polls() {
+        let is_off = |depth| {
+            Polling {
+                depth,
+                ..after(&[SHORT; 1000])
+            }
+            .is_off()
+        };
+        assert_eq!(
+            [0, 1, MAX_DEPTH, MAX_DEPTH + 1].map(is_off),
+            [false, false, false, true]
+        );
     }
 
     #[test]

@@ -37,6 +37,19 @@ impl Segment {
         }
     }
 
+    /// Appends a copy of `bytes` to a message, within its last segment if they fit there.
+    pub fn append(message: &mut Vec<Self>, bytes: &[u8]) {
+        if let Some(Self::Inline(last)) = message.last_mut()
+            && let Ok(len) = u8::try_from(usize::from(last.len) + bytes.len())
+            && let Some(space) = last.data.get_mut(usize::from(last.len)..usize::from(len))
+        {
+            space.copy_from_slice(bytes);
+            last.len = len;
+        } else {
+            message.push(Self::copy(bytes));
+        }
+    }
+
     /// Creates a segment that covers an entire shared buffer.
     pub fn whole(shared: Shared) -> Self {
         let end = shared.len();

@@ -36,6 +36,9 @@ const CANCEL: u64 = WAKE | 1;
 /// `IORING_RECVSEND_POLL_FIRST`: wait for readiness before attempting the receive.
 const POLL_FIRST: u16 = 1;
 
+/// The limit on the system calls that fetch further completions after a wait. They cover a queue depth of 128.
+const MAX_EXTRA_ENTERS: usize = 7;
+
 pub(super) struct Uring {
     ring: IoUring,
     waker: Waker,
@@ -124,6 +127,7 @@ impl Uring {
             self.queue(core, out)?;
             let block = out.len() == before;
             self.enter(block, remaining)?;
+            self.post_deferred()?;
             let woken = self.reap(core, out);
             if woken || out.len() > before {
                 return Ok(true);
@@ -308,6 +312,18 @@ impl Uring {
             }
             None => ignore_transient(self.ring.submit_and_wait(want)),
         }
+    }
+
+    /// Has the kernel post the completions that it holds back. A wait in newer kernels posts only the first, and any
+    /// other call twenty. Replies that are ready together would then take several sends.
+    fn post_deferred(&mut self) -> io::Result<()> {
+        for _ in 0..MAX_EXTRA_ENTERS {
+            if !self.ring.submission().taskrun() {
+                break;
+            }
+            self.enter(false, None)?;
+        }
+        Ok(())
     }
 
     /// Processes all available completions. Returns whether the waker fired.

@@ -11,10 +11,15 @@ impl Reactor {
         self.polling.max = max;
     }
 
+    /// States how many requests are in flight. [`Reactor::wait`] polls only for a few.
+    pub fn set_queue_depth(&mut self, depth: usize) {
+        self.polling.depth = depth;
+    }
+
     /// Submits all queued operations and waits for at least one completion, a wake-up or the timeout (`None`
     /// waits indefinitely). Appends all available completions to `out`. May return early without any.
     pub fn wait(&mut self, timeout: Option<Duration>, out: &mut Vec<Completion>) -> io::Result<()> {
-        if self.polling.max.is_zero() {
+        if self.polling.is_off() {
             return self.collect(timeout, out).map(drop);
         }
         // What completes at once, as most sends do, says nothing about the time between events.

@@ -55,9 +55,17 @@ impl EventLoop {
                 Err(error) => return self.reply(requester, Err(error)),
             }
         }
-        for (io, request) in self.requests.add(now, requester, request) {
+        // Once for all replicas, and only for the ciphertext.
+        if let Request::Write { range, data, fua } = request {
+            let data = data.checked();
+            request = Request::Write { range, data, fua };
+        }
+        let mut parts = std::mem::take(&mut self.parts);
+        self.requests.add(now, requester, request, &mut parts);
+        for (io, request) in parts.drain(..) {
             self.step_at(now, Event::Submit { io, request });
         }
+        self.parts = parts;
     }
 
     pub(super) fn reply(&mut self, requester: Requester, mut outcome: Outcome) {

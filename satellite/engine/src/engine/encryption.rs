@@ -91,7 +91,7 @@ impl ClientCipher {
             offset,
             buf.get_mut(range.clone()).ok_or(IoError::Media)?,
         );
-        Ok(Data::new(buf.into(), range))
+        Ok(Data::unchecked(buf.into(), range))
     }
 }
 
@@ -109,10 +109,6 @@ mod tests {
             key: key.map(ExposedKey),
         };
         ClientCipher::new(&encryption, 512, &BufPool::new())
-    }
-
-    fn bytes(data: &Data) -> &[u8] {
-        &data.buffer[data.range.clone()]
     }
 
     #[test]
@@ -135,9 +131,9 @@ mod tests {
             panic!("the write was not passed on");
         };
         let read = cipher.decrypt(client, Ok(Some(stored.clone()))).unwrap().unwrap();
-        assert_eq!((bytes(&plain), bytes(&read)), (&[7; 1024][..], &[7; 1024][..]));
-        assert_ne!(bytes(&stored), [7; 1024]);
-        assert_eq!(stored.crc, crc32c(bytes(&stored)));
+        assert_eq!((plain.bytes(), read.bytes()), (&[7; 1024][..], &[7; 1024][..]));
+        assert_ne!(stored.bytes(), [7; 1024]);
+        assert_eq!(stored.crc(), crc32c(stored.bytes()));
 
         let partial = Data::new(stored.buffer, 0..100);
         assert!(matches!(

@@ -7,12 +7,13 @@ use std::time::Duration;
 use stor_device::{BufPool, Completion, Reactor, clock};
 use stor_host::log_limit::LogLimiter;
 use stor_replication::body::Body;
-use stor_replication::engine::{Command, Engine, Event, IoError, Start, State};
-use stor_replication::ids::ReplicaId;
+use stor_replication::engine::{Command, Engine, Event, IoError, Request, Start, State};
+use stor_replication::ids::{IoId, ReplicaId};
 use stor_replication::time::Time;
 use stor_replication::wire::Kind;
 use stor_satellite_control::engine_control::{Config, FromEngine, ToEngine};
 use stor_satellite_control::inherited_client;
+use stor_satellite_network::channel::Messages;
 use stor_satellite_network::fast_map::FastMap;
 use stor_satellite_network::payload::Data;
 
@@ -58,6 +59,9 @@ pub(super) struct EventLoop {
     /// Relay connections with data to send.
     pub(super) relays_to_flush: Vec<u64>,
     pub(super) commands: Vec<Command<Data>>,
+    /// Empty between uses. They keep their capacity, so that a request allocates nothing here.
+    pub(super) messages: Messages,
+    pub(super) parts: Vec<(IoId, Request<Data>)>,
     pub(super) links: FastMap<u64, Link>,
     /// Why the last connection to each replica failed.
     pub(super) link_errors: FastMap<ReplicaId, String>,
@@ -123,6 +127,8 @@ impl EventLoop {
             forwarding: ForwardingServer::default(),
             relays_to_flush: Vec::new(),
             commands: Vec::new(),
+            messages: Messages::new(),
+            parts: Vec::new(),
             links: FastMap::default(),
             link_errors: FastMap::default(),
             links_to_flush: Vec::new(),
@@ -183,6 +189,7 @@ impl EventLoop {
             let resume_at = self.requests.throttled_until().filter(|_| self.paused);
             let next = resume_at.map_or(next, |at| at.min(next));
             self.reactor.set_max_poll(self.config.max_poll);
+            self.reactor.set_queue_depth(self.requests.depth());
             self.reactor
                 .wait(Some(next.since(now())), &mut completions)
                 .map_err(EngineError::Wait)?;
@@ -213,12 +220,10 @@ impl EventLoop {
         }
         self.with_frontend(|frontend, context| frontend.flush(context));
         while !self.links_to_flush.is_empty() {
-            for id in std::mem::take(&mut self.links_to_flush) {
-                let channel = self.links.get_mut(&id).and_then(|link| link.channel.as_mut());
-                if let Some(Err(error)) = channel.map(|channel| channel.flush(&mut self.reactor, &self.pool))
-                {
-                    self.link_lost(id, &error.to_string());
-                }
+            let id = self.links_to_flush.remove(0);
+            let channel = self.links.get_mut(&id).and_then(|link| link.channel.as_mut());
+            if let Some(Err(error)) = channel.map(|channel| channel.flush(&mut self.reactor, &self.pool)) {
+                self.link_lost(id, &error.to_string());
             }
         }
         self.flush_relays();

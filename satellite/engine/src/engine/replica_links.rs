@@ -116,7 +116,7 @@ impl EventLoop {
         };
         let replica = link.replica;
         let Some(channel) = &mut link.channel else { return };
-        let mut messages = Vec::new();
+        let mut messages = std::mem::take(&mut self.messages);
         let first = channel.features().is_none();
         let received = channel.received(completion, &mut self.reactor, &self.pool, &mut messages);
         if let Some(features) = channel.features().filter(|_| first) {
@@ -125,7 +125,7 @@ impl EventLoop {
         if channel.has_more() && !self.links_to_flush.contains(&id) {
             self.links_to_flush.push(id);
         }
-        for (header, body) in messages {
+        for (header, body) in messages.drain(..) {
             self.step(Event::Response {
                 replica,
                 link: LinkId(id),
@@ -133,6 +133,7 @@ impl EventLoop {
                 body,
             });
         }
+        self.messages = messages;
         if let Err(error) = received {
             self.link_lost(id, &error.to_string());
         }

@@ -108,6 +108,11 @@ impl Requests {
             || self.throttled_until().is_some()
     }
 
+    /// The number of requests in flight.
+    pub(super) fn depth(&self) -> usize {
+        self.pending.len()
+    }
+
     /// Whether a request of a local client is in flight.
     pub(super) fn has_local(&self) -> bool {
         self.parts.len() > self.secondary_parts
@@ -131,53 +136,42 @@ impl Requests {
         self.secondary_parts > 0 && self.pending.values().any(is_from_removed)
     }
 
-    /// Registers a request, split into several parts if it exceeds the engine's size limit. Returns the parts
-    /// to start now.
+    /// Registers a request, split into several parts if it exceeds the engine's size limit. Appends the parts
+    /// to start now to `started`.
     pub(super) fn add(
         &mut self,
         now: Time,
         requester: Requester,
         request: Request<Data>,
-    ) -> Vec<(IoId, Request<Data>)> {
-        let measurement = (!requester.is_secondary()).then(|| Measurement::start(now, &request));
-        let parts = split(request);
-        let bytes = if requester.is_secondary() {
-            self.secondary_parts += parts.len();
-            0
-        } else {
-            let bytes = parts.iter().map(size).sum();
-            if self.rate_limiter.is_set() {
-                self.rate_limiter.record(bytes, now);
-            }
-            bytes
+        started: &mut Vec<(IoId, Request<Data>)>,
+    ) {
+        let is_local = !requester.is_secondary();
+        let mut pending = PendingRequest {
+            requester,
+            parts: 0,
+            bytes: if is_local { size(&request) } else { 0 },
+            failed: None,
+            measurement: is_local.then(|| Measurement::start(now, &request)),
         };
+        if is_local && self.rate_limiter.is_set() {
+            self.rate_limiter.record(pending.bytes, now);
+        }
         let number = self.next_request;
         self.next_request += 1;
-        let count = u32::try_from(parts.len()).unwrap_or(u32::MAX);
-        self.pending.insert(
-            number,
-            PendingRequest {
-                requester,
-                parts: count,
-                bytes,
-                failed: None,
-                measurement,
-            },
-        );
-        self.bytes += bytes;
-        parts
-            .into_iter()
-            .filter_map(|part| {
-                let io = IoId(self.next);
-                self.next += 1;
-                self.parts.insert(io, number);
-                if requester.is_secondary() {
-                    Some((io, part))
-                } else {
-                    self.zeroing.admit((io, part))
-                }
-            })
-            .collect()
+        for part in split(request) {
+            let io = IoId(self.next);
+            self.next += 1;
+            self.parts.insert(io, number);
+            pending.parts += 1;
+            self.secondary_parts += usize::from(!is_local);
+            started.extend(if is_local {
+                self.zeroing.admit((io, part))
+            } else {
+                Some((io, part))
+            });
+        }
+        self.bytes += pending.bytes;
+        self.pending.insert(number, pending);
     }
 
     /// Drops the parts of a disconnected NBD client that have not started. The kernel sends unanswered requests
@@ -234,9 +228,9 @@ fn size(request: &Request<Data>) -> usize {
 /// Splits a large zeroing request. It has no payload and may cover 4 GiB, but replicas accept at most 32 MiB.
 /// The splits are aligned, so they fall on the boundaries of thin pool chunks up to that size: a chunk that
 /// is discarded in two parts is not freed.
-fn split(request: Request<Data>) -> Vec<Request<Data>> {
+fn split(request: Request<Data>) -> impl Iterator<Item = Request<Data>> {
     const MAX_PART_SIZE: u64 = 32 << 20;
-    match request {
+    let parts = match request {
         Request::Zero { range, discard, fua } if range.len > MAX_PART_SIZE => range
             .units(MAX_PART_SIZE)
             .map(|unit| {
@@ -248,8 +242,9 @@ fn split(request: Request<Data>) -> Vec<Request<Data>> {
                 Request::Zero { range, discard, fua }
             })
             .collect(),
-        other => vec![other],
-    }
+        _ => Vec::new(),
+    };
+    parts.is_empty().then_some(request).into_iter().chain(parts)
 }
 
 #[cfg(test)]
@@ -294,8 +289,9 @@ mod tests {
             (forwarded, read(), Ok(None)),
             (forwarded, read(), Err(IoError::Media)),
         ] {
-            let (io, _) = requests.add(at(1000), requester, request).remove(0);
-            requests.complete(at(1250), io, outcome);
+            let mut started = Vec::new();
+            requests.add(at(1000), requester, request, &mut started);
+            requests.complete(at(1250), started[0].0, outcome);
         }
         let mut expected = ClientCounters {
             read_bytes: 4096,
@@ -317,7 +313,7 @@ mod tests {
                 discard: true,
                 fua: false,
             };
-            let parts = split(discard).into_iter().map(|part| match part {
+            let parts = split(discard).map(|part| match part {
                 Request::Zero { range, .. } => (range.offset / MIB, range.len / MIB),
                 other => panic!("{other:?}"),
             });
@@ -338,19 +334,14 @@ mod tests {
                 reply_kind: ReplyKind::Done,
             };
             let range = ByteRange::new(offset, len);
-            assert!(
-                requests
-                    .add(
-                        at(0),
-                        requester,
-                        Request::Zero {
-                            range,
-                            discard: true,
-                            fua: false
-                        }
-                    )
-                    .is_empty()
+            let (discard, fua, mut started) = (true, false, Vec::new());
+            requests.add(
+                at(0),
+                requester,
+                Request::Zero { range, discard, fua },
+                &mut started,
             );
+            assert!(started.is_empty());
         };
         (0..5).for_each(|nth| discard(1, nth << 32, 1 << 32));
         discard(2, 0, 4096);

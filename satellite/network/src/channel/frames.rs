@@ -4,7 +4,12 @@ use stor_device::{Buf, BufPool, Shared};
 use stor_replication::body::Body;
 use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, WireError};
 
+use super::tls::MAX_RECORD;
 use crate::payload::Data;
+use crate::receive_batch::LOOKAHEAD;
+
+/// A payload of this size is not copied. For a smaller one, a system call of its own would cost more than the copy.
+pub(super) const LARGE_PAYLOAD: usize = 32 << 10;
 
 /// Received messages, in arrival order.
 pub type Messages = Vec<(Header, Body<Data>)>;
@@ -13,13 +18,44 @@ pub type Messages = Vec<(Header, Body<Data>)>;
 #[derive(Debug)]
 pub(super) struct Partial {
     framed: Framed,
-    filled: usize,
+    pub(super) filled: usize,
 }
 
 impl Partial {
-    /// The offset of the next byte in the payload buffer.
-    pub(super) fn filled(&self) -> usize {
-        self.filled
+    /// The length of the whole payload.
+    pub(super) fn len(&self) -> usize {
+        self.framed.payload as usize
+    }
+
+    /// The number of missing bytes, with an allowance for the overhead of full TLS records.
+    pub(super) fn missing_on_the_wire(&self) -> usize {
+        let missing = self.len() - self.filled;
+        missing + missing / 512
+    }
+
+    /// Returns a buffer for the payload. That for a large one also has room for any record that contains its end.
+    fn buffer(&self, pool: &BufPool) -> Buf {
+        if self.len() < LARGE_PAYLOAD {
+            return pool.take(self.len());
+        }
+        pool.take(self.filled + self.missing_on_the_wire() + MAX_RECORD + LOOKAHEAD)
+    }
+
+    /// Builds the message for the complete payload at the start of `buffer`, after verifying its checksum.
+    pub(super) fn into_message(self, buffer: Shared) -> Result<(Header, Body<Data>), WireError> {
+        let data = Data::unchecked(buffer, 0..self.len());
+        let kind = self.framed.header.kind;
+        let data = if kind == Kind::Write {
+            data.checked_by_sector()
+        } else {
+            data.checked()
+        };
+        self.framed.check_crc(data.crc())?;
+        let body = match kind {
+            Kind::Write | Kind::Read => Body::Data(data),
+            _ => Body::Bytes(data.bytes().to_vec()),
+        };
+        Ok((self.framed.header, body))
     }
 }
 
@@ -32,6 +68,8 @@ pub(super) struct Frames {
     partial: Option<(Partial, Buf)>,
     /// From the last header; `None` before the first.
     pub(super) features: Option<Features>,
+    /// Whether the last header announced a large payload.
+    pub(super) was_large: bool,
 }
 
 /// The decoder state without its pooled buffer, so that it can move to another thread.
@@ -47,17 +85,20 @@ pub(super) struct DetachedFrames {
 impl DetachedFrames {
     pub(super) fn attach(self, pool: &BufPool) -> Frames {
         let partial = self.partial.map(|(framed, bytes)| {
-            let (mut buf, filled) = (pool.take(framed.payload as usize), bytes.len());
+            let filled = bytes.len();
+            let partial = Partial { framed, filled };
+            let mut buf = partial.buffer(pool);
             if let Some(start) = buf.get_mut(..filled) {
                 start.copy_from_slice(&bytes);
             }
-            (Partial { framed, filled }, buf)
+            (partial, buf)
         });
         Frames {
             header: self.header,
             header_len: self.header_len,
             partial,
             features: self.features,
+            was_large: false,
         }
     }
 }
@@ -69,6 +110,7 @@ impl Frames {
             header_len: 0,
             partial: None,
             features: None,
+            was_large: false,
         }
     }
 
@@ -92,12 +134,6 @@ impl Frames {
         self.header_len == 0 && self.partial.is_none()
     }
 
-    /// The number of bytes still missing from the current payload.
-    pub(super) fn remaining(&self) -> usize {
-        let partial = self.partial.as_ref();
-        partial.map_or(0, |(partial, buf)| buf.len() - partial.filled)
-    }
-
     /// Consumes `bytes` and appends each completed message to `messages`.
     pub(super) fn feed(
         &mut self,
@@ -107,14 +143,18 @@ impl Frames {
     ) -> Result<(), WireError> {
         while !bytes.is_empty() {
             if let Some((mut partial, mut buf)) = self.partial.take() {
-                let target = buf.get_mut(partial.filled..).unwrap_or_default();
+                let target = buf.get_mut(partial.filled..partial.len()).unwrap_or_default();
                 let (chunk, rest) = bytes.split_at(bytes.len().min(target.len()));
                 if let Some(target) = target.get_mut(..chunk.len()) {
                     target.copy_from_slice(chunk);
                 }
                 partial.filled += chunk.len();
                 bytes = rest;
-                self.complete_or_keep(partial, buf, messages)?;
+                if partial.filled < partial.len() {
+                    self.partial = Some((partial, buf));
+                } else {
+                    messages.push(partial.into_message(buf.into())?);
+                }
                 continue;
             }
             let framed = match bytes.split_first_chunk::<HEADER>() {
@@ -138,61 +178,26 @@ impl Frames {
                 }
             };
             self.features = Some(framed.features);
+            self.was_large = framed.payload as usize >= LARGE_PAYLOAD;
             if framed.payload == 0 {
                 messages.push((framed.header, Body::None));
             } else {
-                let buf = pool.take(framed.payload as usize);
-                self.partial = Some((Partial { framed, filled: 0 }, buf));
+                let partial = Partial { framed, filled: 0 };
+                let buf = partial.buffer(pool);
+                self.partial = Some((partial, buf));
             }
         }
         Ok(())
     }
 
-    /// Lends out the payload buffer for a direct receive, if at least `min_remaining` bytes are missing.
-    pub(super) fn lend(&mut self, min_remaining: usize) -> Option<(Partial, Buf)> {
+    /// Lends out the buffer of an incomplete large payload. The caller completes the message.
+    pub(super) fn lend(&mut self) -> Option<(Partial, Buf)> {
         self.partial
-            .take_if(|(partial, buf)| buf.len() - partial.filled >= min_remaining)
+            .take_if(|(partial, _)| partial.len() >= LARGE_PAYLOAD)
     }
 
-    /// Takes back a lent buffer after `count` more bytes were received into it.
-    pub(super) fn received(
-        &mut self,
-        mut partial: Partial,
-        count: usize,
-        buf: Buf,
-        messages: &mut Messages,
-    ) -> Result<(), WireError> {
-        partial.filled += count;
-        self.complete_or_keep(partial, buf, messages)
+    /// Takes back a lent buffer whose payload is still incomplete.
+    pub(super) fn take_back(&mut self, partial: Partial, buf: Buf) {
+        self.partial = Some((partial, buf));
     }
-
-    fn complete_or_keep(
-        &mut self,
-        partial: Partial,
-        buf: Buf,
-        messages: &mut Messages,
-    ) -> Result<(), WireError> {
-        if partial.filled < buf.len() {
-            self.partial = Some((partial, buf));
-        } else {
-            messages.push(message(&partial.framed, buf)?);
-        }
-        Ok(())
-    }
-}
-
-/// Builds the message for a complete payload after verifying its checksum.
-fn message(framed: &Framed, buf: Buf) -> Result<(Header, Body<Data>), WireError> {
-    let found = framed.check(&buf)?;
-    let body = if matches!(framed.header.kind, Kind::Write | Kind::Read) {
-        let range = 0..buf.len();
-        Body::Data(Data {
-            buffer: Shared::from(buf),
-            range,
-            crc: found,
-        })
-    } else {
-        Body::Bytes(buf.to_vec())
-    };
-    Ok((framed.header, body))
 }

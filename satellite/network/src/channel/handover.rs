@@ -13,27 +13,27 @@ use stor_replication::body::Body;
 use stor_replication::wire::Header;
 
 use super::frames::DetachedFrames;
-use super::{Channel, Messages, Stage};
+use super::inbox::Inbox;
+use super::session::Session;
+use super::{Channel, Messages};
 use crate::payload::Data;
 
 /// A connection that belongs to no thread. Dropping it closes the socket.
 #[derive(Debug)]
 pub struct Detached {
     socket: OwnedFd,
-    stage: Stage,
-    peer: Option<String>,
+    session: Session,
     messages: Vec<(Header, Body<Vec<u8>>)>,
     frames: DetachedFrames,
-    /// The incomplete TLS record, and the size of the inbox that held it.
+    /// The incomplete TLS record.
     record: Vec<u8>,
-    inbox_size: usize,
 }
 
 impl Channel {
-    /// Removes the connection from `reactor`. `inbox` is the result of the last [`Channel::decode`], and
+    /// Removes the connection from `reactor`. `buf` is the result of the last [`Channel::decode`], and
     /// `messages` are those that the next owner must handle. Fails, and closes the connection, if
     /// [`Channel::is_sending`].
-    pub fn detach(self, inbox: &Buf, messages: Messages, reactor: &mut Reactor) -> io::Result<Detached> {
+    pub fn detach(self, buf: Buf, messages: Messages, reactor: &mut Reactor) -> io::Result<Detached> {
         let socket = reactor
             .descriptor(self.fd)
             .map(|socket| socket.try_clone_to_owned());
@@ -41,15 +41,13 @@ impl Channel {
         let socket = socket.filter(|_| !self.is_sending());
         let socket =
             socket.ok_or_else(|| io::Error::other("the connection is closed or still sending"))??;
-        let copy = |data: Data| data.buffer.get(data.range).unwrap_or_default().to_vec();
+        let (frames, record) = self.inbox.into_parts(buf);
         Ok(Detached {
             socket,
-            stage: self.stage,
-            peer: self.peer,
-            messages: map_data(messages, copy).collect(),
-            frames: self.frames.detach(),
-            record: inbox.get(..self.buffered).unwrap_or_default().to_vec(),
-            inbox_size: inbox.len(),
+            session: self.session,
+            messages: map_data(messages, |data: Data| data.bytes().to_vec()).collect(),
+            frames: frames.detach(),
+            record,
         })
     }
 }
@@ -59,32 +57,16 @@ impl Detached {
     /// were already decoded.
     pub fn attach(
         self,
-        (recv_token, send_token): (u64, u64),
+        tokens: (u64, u64),
         reactor: &mut Reactor,
         pool: &BufPool,
         messages: &mut Messages,
     ) -> io::Result<Channel> {
-        let mut channel = Channel {
-            fd: reactor.register(self.socket)?,
-            recv_token,
-            send_token,
-            stage: self.stage,
-            peer: self.peer,
-            frames: self.frames.attach(pool),
-            buffered: self.record.len(),
-            direct: None,
-            tls_output: Vec::new(),
-            out: Vec::new(),
-            out_bytes: 0,
-            sending: false,
-        };
+        let (inbox, buf) = Inbox::new(self.frames.attach(pool), &self.record, pool);
+        let channel = Channel::with(reactor.register(self.socket)?, tokens, self.session, inbox);
         let copy = |bytes: Vec<u8>| Data::whole(pool.copy_of(&bytes).into());
         messages.extend(map_data(self.messages, copy));
-        let mut inbox = pool.take(self.inbox_size);
-        if let Some(start) = inbox.get_mut(..self.record.len()) {
-            start.copy_from_slice(&self.record);
-        }
-        channel.receive_next(inbox, reactor, pool);
+        channel.receive_next(buf, reactor);
         Ok(channel)
     }
 }
@@ -113,7 +95,8 @@ mod tests {
     use stor_replication::wire::{Kind, crc32c};
 
     use super::*;
-    use crate::channel::tests::{header, node};
+    use crate::channel::fuzzing::header;
+    use crate::channel::tests::node;
     use crate::channel::tls::Tls;
 
     const TOKENS: (u64, u64) = (0, 1);
@@ -163,7 +146,7 @@ mod tests {
             assert!(handovers > 10, "{handovers} handovers");
             for ((header, body), (sent_header, payload)) in received.iter().zip(&sent) {
                 let data = match body {
-                    Body::Data(data) => data.buffer.get(data.range.clone()).unwrap(),
+                    Body::Data(data) => data.bytes(),
                     other => other.bytes(),
                 };
                 assert!(header == sent_header && data == payload, "{header:?}");
@@ -192,11 +175,11 @@ mod tests {
                 let inbox = channel.decode(completion, reactor, pool, &mut messages).unwrap();
                 if channel.peer().is_none() || channel.is_sending() {
                     received.append(&mut messages);
-                    channel.receive_next(inbox, reactor, pool);
+                    channel.receive_next(inbox, reactor);
                     channel.flush(reactor, pool).unwrap();
                     continue;
                 }
-                let detached = channel.detach(&inbox, messages, reactor).unwrap();
+                let detached = channel.detach(inbox, messages, reactor).unwrap();
                 std::mem::swap(&mut here, &mut there);
                 channel = detached
                     .attach(TOKENS, &mut here.0, &here.1, &mut received)

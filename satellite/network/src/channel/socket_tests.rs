@@ -16,7 +16,8 @@ use stor_device::{BackendChoice, BufPool, Reactor, Shared};
 use stor_pki::{CertificateAuthority, Identity, data_name};
 use stor_replication::ids::OpId;
 
-use super::tests::{header, node, trust};
+use super::fuzzing::header;
+use super::tests::{node, trust};
 use super::tls::{Tls, TlsError};
 use super::*;
 
@@ -27,8 +28,6 @@ struct Sockets {
     pool: BufPool,
     ends: Vec<Channel>,
     received: Messages,
-    /// The inbox size of each receive.
-    inboxes: Vec<usize>,
 }
 
 impl Sockets {
@@ -38,7 +37,6 @@ impl Sockets {
             pool: BufPool::new(),
             ends: Vec::new(),
             received: Messages::new(),
-            inboxes: Vec::new(),
         }
     }
 
@@ -61,7 +59,6 @@ impl Sockets {
             let token = usize::try_from(completion.token).unwrap();
             let end = &mut self.ends[token % 10];
             if token < 10 {
-                self.inboxes.extend(completion.buf.as_ref().map(|buf| buf.len()));
                 end.received(completion, reactor, pool, &mut self.received)?;
                 end.flush(reactor, pool)?;
             } else {
@@ -128,7 +125,7 @@ fn backlog_is_encrypted_in_batches() {
     }
     let queued = sockets.ends[0].out_bytes;
     assert!(
-        queued < all && all - queued < 2 * ENCRYPT_BATCH_BYTES,
+        queued < all && all - queued < 2 * SEND_BATCH_BYTES,
         "{queued} of {all} bytes are queued"
     );
     while sockets.received.len() < usize::try_from(count).unwrap() {
@@ -140,34 +137,6 @@ fn backlog_is_encrypted_in_batches() {
             panic!("{body:?}")
         };
         assert_eq!((header.op, data.len()), (OpId(op), length));
-        assert!(data.buffer.iter().all(|byte| u64::from(*byte) == op));
+        assert!(data.bytes().iter().all(|byte| u64::from(*byte) == op));
     }
-}
-
-#[test]
-fn inbox_grows_only_while_receiving_a_large_payload() {
-    let ca = CertificateAuthority::generate().unwrap();
-    let (one, other) = UnixStream::pair().unwrap();
-    let mut sockets = Sockets::new();
-    sockets.add(Tls::client(&node(&ca, "k1"), "s1", false), one);
-    sockets.add(Tls::server(&node(&ca, "s1"), false), other);
-    let mut transfer = |length: usize| {
-        sockets.inboxes.clear();
-        sockets.received.clear();
-        let data = Data::whole(Shared::from(sockets.pool.copy_of(&vec![7; length])));
-        sockets.ends[0].push(&header(1, length), Body::Data(data));
-        let (reactor, pool) = (&mut sockets.reactor, &sockets.pool);
-        sockets.ends[0].flush(reactor, pool).unwrap();
-        while sockets.received.is_empty() {
-            sockets.poll().unwrap();
-        }
-        std::mem::take(&mut sockets.inboxes)
-    };
-    assert!(transfer(4096).iter().all(|size| *size == INBOX_SIZE));
-    let sizes = transfer(1 << 20);
-    assert_eq!(
-        (sizes.first(), sizes.last()),
-        (Some(&INBOX_SIZE), Some(&LARGE_INBOX_SIZE))
-    );
-    assert!(transfer(4096).iter().all(|size| *size == INBOX_SIZE));
 }

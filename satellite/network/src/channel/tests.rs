@@ -10,14 +10,16 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use rustls::{AlertDescription, CertificateError, ClientConnection, ConnectionTrafficSecrets, Error};
+use rustls::{AlertDescription, CertificateError, ClientConnection, Error};
 use stor_device::{BufPool, Segment, Shared};
 use stor_pki::{CertificateAuthority, Credentials, Identity, Trust, Wire, data_name};
-use stor_replication::ids::{OpId, ReplicaId, View, VolumeId};
-use stor_replication::wire::{Header, Kind, Status, crc32c};
+use stor_replication::wire::crc32c;
 
 use super::frames::Frames;
-use super::tls::{DecryptError, Tls, TlsError};
+use super::fuzzing::header;
+use super::records::Key;
+use super::session::Stage;
+use super::tls::{Tls, TlsError};
 use super::*;
 
 pub(super) fn trust(ca: &CertificateAuthority, identity: &Identity) -> Trust {
@@ -29,48 +31,56 @@ pub(super) fn node(ca: &CertificateAuthority, name: &str) -> Trust {
 }
 
 struct Endpoint {
-    tls: Tls,
+    session: Session,
     inbox: Vec<u8>,
-    /// TLS protocol messages waiting to be sent.
-    tls_output: Vec<u8>,
     received: Vec<u8>,
 }
 
 impl Endpoint {
     fn new(tls: Result<Tls, TlsError>) -> Self {
-        let mut end = Self {
-            tls: tls.unwrap(),
+        Self {
+            session: Session::new(tls.unwrap()).unwrap(),
             inbox: Vec::new(),
-            tls_output: Vec::new(),
             received: Vec::new(),
-        };
-        end.receive(&[]).unwrap();
-        end
+        }
     }
 
     fn receive(&mut self, bytes: &[u8]) -> Result<(), TlsError> {
         self.inbox.extend(bytes);
-        let received = &mut self.received;
-        let take = &mut |plain: &[u8]| {
-            received.extend(plain);
-            Ok(())
-        };
-        match self.tls.decrypt(&mut self.inbox, &mut self.tls_output, take) {
-            Ok(used) => drop(self.inbox.drain(..used)),
-            Err(DecryptError::Tls(error)) => return Err(error),
-            Err(DecryptError::Wire(error)) => panic!("{error}"),
-        }
-        Ok(())
+        let (mut filled, mut unread) = (0, 0..self.inbox.len());
+        let result = self.session.receive(&mut self.inbox, &mut filled, &mut unread);
+        self.received.extend(&self.inbox[..filled]);
+        self.inbox = self.inbox[unread].to_vec();
+        result
+    }
+
+    fn seal(&mut self, pieces: Vec<Segment>) -> Vec<Segment> {
+        let (len, mut output) = (
+            pieces.iter().map(|piece| piece.as_slice().len()).sum(),
+            Vec::new(),
+        );
+        self.session
+            .send(pieces.into_iter(), len, &BufPool::new(), &mut output)
+            .unwrap();
+        output
     }
 
     fn send(&mut self, pieces: &[Segment]) -> Vec<u8> {
-        let (pool, mut encrypted) = (BufPool::new(), Vec::new());
-        self.tls.encrypt(pieces, &pool, &mut encrypted).unwrap();
-        let tls_output = std::mem::take(&mut self.tls_output).into_iter();
-        tls_output
-            .chain(encrypted.iter().flat_map(|piece| piece.as_slice().to_vec()))
-            .collect()
+        joined(&self.seal(pieces.to_vec()))
     }
+
+    /// The peer's name and the negotiated mode.
+    fn peer(&self) -> Option<(&str, Wire)> {
+        let is_plain = matches!(self.session.stage, Stage::Plaintext);
+        Some((
+            self.session.peer.as_deref()?,
+            if is_plain { Wire::Plain } else { Wire::Encrypted },
+        ))
+    }
+}
+
+fn joined(pieces: &[Segment]) -> Vec<u8> {
+    pieces.iter().map(Segment::as_slice).collect::<Vec<_>>().concat()
 }
 
 /// Creates the endpoints of an engine on k1 and a replica server on s1.
@@ -86,11 +96,11 @@ fn handshake(
     server: &mut Endpoint,
     chunk_size: usize,
 ) -> Result<(), (&'static str, TlsError)> {
-    while !client.tls_output.is_empty() || !server.tls_output.is_empty() {
-        for part in std::mem::take(&mut client.tls_output).chunks(chunk_size) {
+    while !client.session.output.is_empty() || !server.session.output.is_empty() {
+        for part in std::mem::take(&mut client.session.output).chunks(chunk_size) {
             server.receive(part).map_err(|error| ("server", error))?;
         }
-        for part in std::mem::take(&mut server.tls_output).chunks(chunk_size) {
+        for part in std::mem::take(&mut server.session.output).chunks(chunk_size) {
             client.receive(part).map_err(|error| ("client", error))?;
         }
     }
@@ -103,9 +113,8 @@ fn handshake_authenticates_both_peers_at_any_chunk_size() {
     for chunk_size in [1, 4, 5, 6, 100, 1000, usize::MAX] {
         let (mut client, mut server) = endpoints(&ca, (false, false));
         handshake(&mut client, &mut server, chunk_size).unwrap();
-        assert!(client.tls.is_ready() && server.tls.is_ready());
-        assert_eq!(client.tls.peer().unwrap(), ("s1".to_owned(), Wire::Encrypted));
-        assert_eq!(server.tls.peer().unwrap(), ("k1".to_owned(), Wire::Encrypted));
+        assert_eq!(client.peer().unwrap(), ("s1", Wire::Encrypted));
+        assert_eq!(server.peer().unwrap(), ("k1", Wire::Encrypted));
     }
 }
 
@@ -125,7 +134,8 @@ fn data_arrives_intact_and_is_encrypted_on_the_wire() {
         let encrypted = client.send(&pieces);
         let expected: Vec<u8> = [b"head".as_slice(), &bytes, &bytes].concat();
         assert!(length < 80 || !encrypted.windows(16).any(|part| part == &bytes[..16]));
-        assert!(encrypted.len() < expected.len() + 22 * (expected.len() / 16_000 + 2));
+        // A large payload starts a new record.
+        assert!(encrypted.len() <= expected.len() + 22 * (expected.len() / 16_000 + 2));
         for part in encrypted.chunks(30_000) {
             server.receive(part).unwrap();
         }
@@ -160,7 +170,7 @@ fn unexpected_peers_are_rejected_with_an_alert() {
             matches!(wrong, CertificateError::NotValidForNameContext { .. }),
             "{wrong}"
         );
-        let result = server.receive(&client.tls_output);
+        let result = server.receive(&client.session.output);
         assert!(
             matches!(result, Err(TlsError::Tls(Error::AlertReceived(_)))),
             "{result:?}"
@@ -192,14 +202,12 @@ fn unexpected_peers_are_rejected_with_an_alert() {
         let mut server = Endpoint::new(Tls::server(&s1, false));
         let rejection = handshake_with_rustls(&mut intruder, &mut server).unwrap_err();
         assert!(matches!(rejection, TlsError::Tls(_)), "{rejection}");
-        intruder.read_tls(&mut &*server.tls_output).unwrap();
+        intruder.read_tls(&mut &*server.session.output).unwrap();
         assert_eq!(intruder.process_new_packets(), Err(Error::AlertReceived(alert)));
     }
     // A controller may not open a data connection.
-    let (mut controller, mut server, failed) = connect(&c1, &s1);
-    failed.unwrap();
-    assert!(matches!(server.tls.peer(), Err(TlsError::NotANode)));
-    handshake(&mut controller, &mut server, usize::MAX).unwrap();
+    let (_, server, failed) = connect(&c1, &s1);
+    assert!(matches!(failed, Err(("server", TlsError::NotANode))) && server.peer().is_none());
     // A peer that does not use TLS is rejected too.
     assert!(matches!(client.receive(b"StW1 and more"), Err(TlsError::NotTls)));
 }
@@ -226,13 +234,13 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
 
 /// Like [`handshake`], but with a standard rustls client.
 fn handshake_with_rustls(client: &mut ClientConnection, server: &mut Endpoint) -> Result<(), TlsError> {
-    while client.wants_write() || !server.tls_output.is_empty() {
+    while client.wants_write() || !server.session.output.is_empty() {
         let mut output = Vec::new();
         while client.wants_write() {
             client.write_tls(&mut output).unwrap();
         }
         server.receive(&output)?;
-        let tls_output = std::mem::take(&mut server.tls_output);
+        let tls_output = std::mem::take(&mut server.session.output);
         let mut rest = &*tls_output;
         while !rest.is_empty() {
             client.read_tls(&mut rest).unwrap();
@@ -272,31 +280,35 @@ fn plaintext_needs_both_ends_and_starts_after_the_handshake() {
     for plain in [(true, false), (false, true)] {
         let (mut client, mut server) = endpoints(&ca, plain);
         handshake(&mut client, &mut server, usize::MAX).unwrap();
-        assert_eq!(client.tls.peer().unwrap().1, Wire::Encrypted);
-        assert_eq!(server.tls.peer().unwrap().1, Wire::Encrypted);
+        assert_eq!(client.peer().unwrap().1, Wire::Encrypted);
+        assert_eq!(server.peer().unwrap().1, Wire::Encrypted);
     }
     let (mut client, mut server) = endpoints(&ca, (true, true));
-    server.receive(&std::mem::take(&mut client.tls_output)).unwrap();
-    client.receive(&std::mem::take(&mut server.tls_output)).unwrap();
-    assert_eq!(client.tls.peer().unwrap(), ("s1".to_owned(), Wire::Plain));
+    server
+        .receive(&std::mem::take(&mut client.session.output))
+        .unwrap();
+    client
+        .receive(&std::mem::take(&mut server.session.output))
+        .unwrap();
+    assert_eq!(client.peer().unwrap(), ("s1", Wire::Plain));
     // Bytes that follow the last handshake record are plaintext, even if they look like a TLS record.
     let first = [23, 3, 3, 0, 1, 42];
-    let length = client.tls_output.len() + first.len();
+    let length = client.session.output.len() + first.len();
     for cut in (0..length).step_by(17).chain(length - 12..length) {
         let (mut client, mut server) = endpoints(&ca, (true, true));
-        server.receive(&std::mem::take(&mut client.tls_output)).unwrap();
-        client.receive(&std::mem::take(&mut server.tls_output)).unwrap();
-        let output = [&*client.tls_output, &first].concat();
+        server
+            .receive(&std::mem::take(&mut client.session.output))
+            .unwrap();
+        client
+            .receive(&std::mem::take(&mut server.session.output))
+            .unwrap();
+        let output = [&*client.session.output, &first].concat();
         // Signatures differ in length.
         let cut = cut.min(output.len());
         server.receive(&output[..cut]).unwrap();
-        if server.tls.is_ready() {
-            server.inbox.extend(&output[cut..]);
-        } else {
-            server.receive(&output[cut..]).unwrap();
-        }
-        assert_eq!(server.tls.peer().unwrap(), ("k1".to_owned(), Wire::Plain));
-        assert_eq!(server.inbox, first, "cut at {cut}");
+        server.receive(&output[cut..]).unwrap();
+        assert_eq!(server.peer().unwrap(), ("k1", Wire::Plain));
+        assert_eq!(server.received, first, "cut at {cut}");
     }
 }
 
@@ -325,42 +337,126 @@ fn key_updates_work_on_an_open_connection() {
     }
 }
 
-/// Encrypts an arbitrary record, as a client that violates the protocol would.
-fn forge(client: ClientConnection, kind: u8, content: &[u8]) -> Vec<u8> {
-    use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-    let (number, secrets) = client.dangerous_extract_secrets().unwrap().tx;
-    let ConnectionTrafficSecrets::Aes128Gcm { key, iv } = secrets else {
-        panic!("unexpected cipher");
+#[test]
+fn sending_key_changes_before_its_limit() {
+    let ca = CertificateAuthority::generate().unwrap();
+    let (mut client, mut server) = endpoints(&ca, (false, false));
+    handshake(&mut client, &mut server, usize::MAX).unwrap();
+    let Stage::Encrypted(records) = &mut client.session.stage else {
+        panic!("not encrypted");
     };
-    let mut nonce: [u8; 12] = iv.as_ref().try_into().unwrap();
-    for (byte, number) in nonce[4..].iter_mut().zip(number.to_be_bytes()) {
-        *byte ^= number;
+    // rustls allows 2^24 records of AES-GCM.
+    assert_eq!(std::mem::replace(&mut records.key_lifetime, 3), 1 << 23);
+    let lengths = [(); 7].map(|()| {
+        let sent = client.send(&[Segment::copy(b"x")]);
+        server.receive(&sent).unwrap();
+        sent.len()
+    });
+    assert_eq!(
+        (lengths, &*server.received),
+        ([23, 23, 23, 50, 23, 23, 50], &b"xxxxxxx"[..])
+    );
+}
+
+/// The records are authentic, as those of a faulty node would be. The peer gets an alert.
+#[test]
+fn records_of_other_types_are_errors_and_padding_is_ignored() {
+    let ca = CertificateAuthority::generate().unwrap();
+    let unexpected = "the peer sent an unexpected TLS message";
+    let oversized = Error::PeerSentOversizedRecord.to_string();
+    for (kind, content, result) in [
+        (0, &b"data\x17\0\0"[..], Ok(&b"data"[..])),
+        (23, b"", Ok(b"")),
+        (0, &[0; 9], Err(unexpected)),
+        (23, &vec![1; (16 << 10) + 1], Err(&oversized)),
+        // Half a key update, one with an invalid request, two in a record, and a session ticket.
+        (22, &[24, 0, 0, 1], Err(unexpected)),
+        (22, &[24, 0, 0, 1, 2], Err(unexpected)),
+        (22, &[24, 0, 0, 1, 0, 24, 0, 0, 1, 0], Err(unexpected)),
+        (22, &[4, 0, 0, 1, 0], Err(unexpected)),
+        (20, &[1], Err(unexpected)),
+    ] {
+        let config = node(&ca, "k1").data_client(false);
+        let mut client = ClientConnection::new(config, data_name("s1").unwrap()).unwrap();
+        let mut server = Endpoint::new(Tls::server(&node(&ca, "s1"), false));
+        handshake_with_rustls(&mut client, &mut server).unwrap();
+        let (mut key, mut record) = (
+            Key::new(client.dangerous_extract_secrets().unwrap().tx).unwrap(),
+            Vec::new(),
+        );
+        key.seal_message(kind, content, &mut record).unwrap();
+        let found = server.receive(&record).map_err(|error| error.to_string());
+        assert_eq!(found.map(|()| &*server.received), result.map_err(str::to_owned));
+        assert_eq!(server.session.output.is_empty(), result.is_ok());
     }
-    let mut record = [content, &[kind]].concat();
-    let length = u16::try_from(record.len() + 16).unwrap().to_be_bytes();
-    let head = [23, 3, 3, length[0], length[1]];
-    let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, key.as_ref()).unwrap());
-    let nonce = Nonce::assume_unique_for_key(nonce);
-    key.seal_in_place_append_tag(nonce, Aad::from(head), &mut record)
-        .unwrap();
-    [&head, &*record].concat()
 }
 
 #[test]
-fn partial_tls_message_between_data_records_is_an_error() {
+fn repeated_or_missing_record_is_an_error_that_the_peer_learns() {
     let ca = CertificateAuthority::generate().unwrap();
-    let mut config = rustls::ClientConfig::clone(&node(&ca, "k1").data_client(false));
-    config.enable_secret_extraction = true;
-    let mut client = ClientConnection::new(Arc::new(config), data_name("s1").unwrap()).unwrap();
-    let mut server = Endpoint::new(Tls::server(&node(&ca, "s1"), false));
-    handshake_with_rustls(&mut client, &mut server).unwrap();
-    // A KeyUpdate header without its body.
-    let half = forge(client, 22, &[24, 0, 0, 1]);
-    let received = server.receive(&half);
-    assert!(
-        matches!(received, Err(TlsError::UnexpectedMessage)),
-        "{received:?}"
-    );
+    for order in [[0, 0], [0, 2]] {
+        let (mut client, mut server) = endpoints(&ca, (false, false));
+        handshake(&mut client, &mut server, usize::MAX).unwrap();
+        let records = [b"a", b"b", b"c"].map(|data| client.send(&[Segment::copy(data)]));
+        let result = server.receive(&order.map(|nth| &*records[nth]).concat());
+        assert!(matches!(result, Err(TlsError::Tls(Error::DecryptError))) && server.received == b"a");
+        let alert = client.receive(&server.session.output);
+        assert!(matches!(
+            alert,
+            Err(TlsError::Tls(Error::AlertReceived(
+                AlertDescription::BadRecordMac
+            )))
+        ));
+    }
+}
+
+#[test]
+fn small_messages_share_a_record() {
+    let ca = CertificateAuthority::generate().unwrap();
+    let (mut client, mut server) = endpoints(&ca, (false, false));
+    handshake(&mut client, &mut server, usize::MAX).unwrap();
+    let pieces = [80, 4096, 80, 4096, 80].map(|len| Segment::copy(&vec![1; len]));
+    assert_eq!(client.send(&pieces).len(), joined(&pieces).len() + 22);
+}
+
+/// Counts the bytes that go to the kernel from the payload's own buffer, and those that the kernel puts into theirs.
+#[test]
+fn large_payloads_are_sent_and_received_without_a_copy() {
+    const LEN: usize = 128 << 10;
+    let (ca, pool) = (CertificateAuthority::generate().unwrap(), BufPool::new());
+    for plain in [false, true] {
+        let (mut client, mut server) = endpoints(&ca, (plain, plain));
+        handshake(&mut client, &mut server, usize::MAX).unwrap();
+        let (header, bytes) = (header(1, LEN), vec![7; LEN]);
+        let (mut pieces, mut places) = (Vec::new(), Vec::new());
+        for buf in [(); 4].map(|()| pool.copy_of(&bytes)) {
+            places.push(buf.as_ptr_range());
+            pieces.push(Segment::copy(&header.encode(header.length, crc32c(&bytes))));
+            pieces.push(Segment::whole(buf.into()));
+        }
+        let sent = client.seal(pieces);
+        let in_place = sent.iter().map(Segment::as_slice);
+        let in_place = in_place.filter(|piece| places.iter().any(|place| place.contains(&piece.as_ptr())));
+        assert!(in_place.map(<[u8]>::len).sum::<usize>() >= 4 * (LEN - 1));
+
+        let (wire, mut messages, mut receives) = (joined(&sent), Messages::new(), Vec::new());
+        let ((mut inbox, mut buf), mut wire) = (Inbox::new(Frames::new(), &[], &pool), &*wire);
+        while !wire.is_empty() {
+            let count = io::Read::read(&mut wire, &mut buf[inbox.receive_offset()..]).unwrap();
+            receives.push((buf.as_ptr(), count));
+            buf = inbox
+                .decode(buf, count, &mut server.session, &pool, &mut messages)
+                .unwrap();
+        }
+        // Only the start of the first payload is unexpected, and arrives in the inbox.
+        assert_eq!((messages.len(), receives.len()), (4, 5));
+        for ((_, body), (place, count)) in messages.iter().zip(&receives[1..]).skip(1) {
+            let Body::Data(data) = body else {
+                panic!("{body:?}")
+            };
+            assert!(data.bytes() == bytes && data.bytes().as_ptr() == *place && *count > LEN - 1024);
+        }
+    }
 }
 
 proptest! {
@@ -372,10 +468,10 @@ proptest! {
         static AUTHORITY: std::sync::LazyLock<CertificateAuthority> = std::sync::LazyLock::new(|| CertificateAuthority::generate().unwrap());
         let (mut client, mut server) = endpoints(&AUTHORITY, (false, false));
         if flight > 0 {
-            server.receive(&std::mem::take(&mut client.tls_output)).unwrap();
-            client.receive(&std::mem::take(&mut server.tls_output)).unwrap();
+            server.receive(&std::mem::take(&mut client.session.output)).unwrap();
+            client.receive(&std::mem::take(&mut server.session.output)).unwrap();
         }
-        let mut output = std::mem::take(&mut client.tls_output);
+        let mut output = std::mem::take(&mut client.session.output);
         if flight == 2 {
             server.receive(&output).unwrap();
             output = client.send(&[Segment::copy(&[7; 100]), Segment::copy(&[8; 100])]);
@@ -388,20 +484,6 @@ proptest! {
                 break;
             }
         }
-    }
-}
-
-pub(super) fn header(op: u64, length: usize) -> Header {
-    Header {
-        kind: if length == 0 { Kind::Ping } else { Kind::Write },
-        flags: 0,
-        volume: VolumeId::default(),
-        replica: ReplicaId(1),
-        view: View::default(),
-        op: OpId(op),
-        offset: 0,
-        length: u32::try_from(length).unwrap(),
-        status: Status::Ok,
     }
 }
 
@@ -426,7 +508,7 @@ fn messages_are_reassembled_at_any_chunk_size() {
             .iter()
             .map(|(header, body)| {
                 let bytes = match body {
-                    Body::Data(data) => data.buffer.to_vec(),
+                    Body::Data(data) => data.bytes().to_vec(),
                     Body::Bytes(_) | Body::None => Vec::new(),
                 };
                 assert!(bytes.iter().all(|byte| u64::from(*byte) == header.op.0));

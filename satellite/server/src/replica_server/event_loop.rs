@@ -122,6 +122,9 @@ pub(super) struct Loop<'a> {
     pub(super) unopened: BTreeSet<Key>,
     /// The replicas that had a copy-on-write snapshot when their report was last published.
     pub(super) with_cow: BTreeSet<Key>,
+    /// Empty between uses. They keep their capacity, so that a request allocates nothing here.
+    messages: Messages,
+    effects: Effects,
 }
 
 impl<'a> Loop<'a> {
@@ -137,7 +140,7 @@ impl<'a> Loop<'a> {
         shared.add_thread(&mailbox);
         Self {
             reactor,
-            pool: BufPool::for_event_loop(),
+            pool: BufPool::for_disk_io(),
             shared,
             mailbox,
             handovers,
@@ -158,6 +161,8 @@ impl<'a> Loop<'a> {
             changed: BTreeSet::new(),
             unopened: BTreeSet::new(),
             with_cow: BTreeSet::new(),
+            messages: Messages::new(),
+            effects: Effects::default(),
         }
     }
 }
@@ -166,6 +171,7 @@ impl Loop<'_> {
     /// Runs one iteration: waits for events and processes them. `completions` is a reusable buffer.
     pub(super) fn run_once(&mut self, completions: &mut Vec<Completion>) {
         let next = self.due.first().map(|(due, _)| *due);
+        self.reactor.set_queue_depth(self.pending.work.len());
         wait(&mut self.reactor, next, completions);
         for completion in completions.drain(..) {
             self.complete(completion);
@@ -254,16 +260,17 @@ impl Loop<'_> {
         let Some(conn) = self.conns.get_mut(id) else {
             return;
         };
-        let mut messages = Vec::new();
+        let mut messages = std::mem::take(&mut self.messages);
         let received = conn
             .channel
             .received(completion, &mut self.reactor, &self.pool, &mut messages);
         if conn.channel.has_more() {
             self.conns.flush_later(id);
         }
-        for (header, body) in messages {
+        for (header, body) in messages.drain(..) {
             self.request(id, header, body);
         }
+        self.messages = messages;
         if let Err(error) = received {
             self.drop_conn(id, &error.to_string());
         }
@@ -353,7 +360,7 @@ impl Loop<'_> {
             return;
         };
         let before = change_key(served);
-        let mut effects = Effects::default();
+        let mut effects = std::mem::take(&mut self.effects);
         let mut tokens = ForReplica(&mut self.pending, key);
         let time = now();
         let request = match &event {
@@ -379,7 +386,7 @@ impl Loop<'_> {
             self.due.extend(deadline.map(|due| (due, key)));
         }
         self.due.extend(served.cow.write_deadline().map(|due| (due, key)));
-        for (conn, mut header, body) in effects.responses {
+        for (conn, mut header, body) in effects.responses.drain(..) {
             if matches!(header.kind, Kind::Ping | Kind::StoreView)
                 && let Some(to) = self.conns.get_mut(conn)
             {
@@ -388,12 +395,13 @@ impl Loop<'_> {
             }
             self.conns.push(conn, &header, body);
         }
-        for conn in effects.drop {
+        for conn in effects.drop.drain(..) {
             self.drop_conn(conn, "replaced by another connection");
         }
-        if effects.check_free_space {
+        if std::mem::take(&mut effects.check_free_space) {
             self.check_free_space(key);
         }
+        self.effects = effects;
         self.start_range_query(key);
         self.start_snapshot_task(key);
         self.advance_pre_sync(key);
@@ -423,6 +431,9 @@ impl Loop<'_> {
     fn tick(&mut self) {
         let now = now();
         self.pool.trim(now.0);
+        if self.due.first().is_none_or(|(due, _)| *due > now) {
+            return;
+        }
         // A deadline that a step sets in the past is handled in the next iteration, so that I/O runs in
         // between.
         let later = self

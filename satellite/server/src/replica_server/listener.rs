@@ -233,7 +233,7 @@ impl<'a> Listener<'a> {
                     self.leaving.insert(id, (inbox, messages.collect()));
                     self.hand_over_if_flushed(id);
                 }
-                Some(conn) => conn.channel.receive_next(inbox, &mut self.reactor, &self.pool),
+                Some(conn) => conn.channel.receive_next(inbox, &mut self.reactor),
                 None => {}
             },
             Err(error) => {
@@ -293,7 +293,7 @@ impl<'a> Listener<'a> {
         };
         let sent = conn
             .channel
-            .detach(&inbox, messages, &mut self.reactor)
+            .detach(inbox, messages, &mut self.reactor)
             .and_then(|channel| {
                 let handover = Handover {
                     id,

@@ -21,8 +21,13 @@ pub struct CacheBudget {
 }
 
 impl CacheBudget {
-    /// The default limit, which covers a working set of about 250 GiB.
+    /// The smallest default limit, which covers a working set of about 250 GiB.
     pub const DEFAULT_BYTES: usize = 256 << 20;
+
+    /// Returns the default limit for a node with `memory` bytes. A sixteenth of them covers 64 times as much data.
+    pub fn default_for(memory: u64) -> usize {
+        usize::try_from(memory / 16).map_or(Self::DEFAULT_BYTES, |share| share.max(Self::DEFAULT_BYTES))
+    }
 
     /// Creates a budget of `bytes`.
     pub fn new(bytes: usize) -> Arc<Self> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::Command;
 use super::maps::Maps;
 use crate::bitmap::split;
-use crate::checksum::{ENTRIES, Entries, PAGE_SPAN, decode_table_page, span_of};
+use crate::checksum::{ENTRIES, Entries, PAGE_SPAN, decode_table_page, decode_table_page_into, span_of};
 use crate::range::{ByteRange, REGION, SECTOR};
 use crate::time::Time;
 use cache::Cache;
@@ -105,19 +105,19 @@ impl Table {
     /// Adds a page that was read, or has it replaced by the cached one. Returns false if it is damaged.
     pub(super) fn loaded(&mut self, now: Time, index: u64, bytes: &[u8], maps: &mut Maps) -> bool {
         self.loading.remove(&index);
-        let entries = decode_table_page(index, bytes);
         if let Some(cached) = self.cache.get(index) {
+            let entries = decode_table_page(index, bytes);
             if entries != Some(**cached) {
                 self.modified.insert(index);
                 self.write_back_at = Some(now);
             }
             return entries.is_some();
         }
-        *self.cache.get_mut(index) = entries.unwrap_or(BLANK);
-        if entries.is_none() && !mutation!(DamagedTableTrusted) {
+        let is_intact = decode_table_page_into(index, bytes, self.cache.get_mut(index));
+        if !is_intact && !mutation!(DamagedTableTrusted) {
             self.unconfirm(span_of(index), maps);
         }
-        entries.is_some()
+        is_intact
     }
 
     /// Returns the entries for `range`, whose pages are loaded.

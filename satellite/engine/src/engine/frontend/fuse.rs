@@ -244,20 +244,19 @@ impl Frontend for Fuse {
         let Requester::Fuse { unique, reply_kind } = requester else {
             return;
         };
-        let pieces = match (outcome, reply_kind) {
+        let mut pieces = reactor.segment_vec();
+        match (outcome, reply_kind) {
             (Ok(Some(data)), ReplyKind::Read { .. }) => {
                 let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
-                vec![
-                    Segment::copy(&proto::read_header(unique, len)),
-                    Segment::Shared(data.buffer, data.range),
-                ]
+                pieces.push(Segment::copy(&proto::read_header(unique, len)));
+                pieces.push(Segment::Shared(data.buffer, data.range));
             }
-            (Ok(_), ReplyKind::Written { len }) => vec![Segment::copy(&proto::written(unique, len))],
-            (Ok(_), _) => vec![Segment::copy(&proto::done(unique))],
+            (Ok(_), ReplyKind::Written { len }) => pieces.push(Segment::copy(&proto::written(unique, len))),
+            (Ok(_), _) => pieces.push(Segment::copy(&proto::done(unique))),
             (Err(IoError::Fenced | IoError::Media | IoError::Failed), _) => {
-                vec![Segment::copy(&proto::error(unique, Errno::IO))]
+                pieces.push(Segment::copy(&proto::error(unique, Errno::IO)));
             }
-        };
+        }
         self.write(pieces, reactor);
     }
 
@@ -287,11 +286,12 @@ impl Frontend for Fuse {
 /// Returns the payload of a write and a buffer for the next read.
 fn take_payload(buf: Buf, payload: std::ops::Range<usize>, pool: &BufPool) -> (Data, Buf) {
     if payload.len() < COPY_THRESHOLD {
-        let mut copy = pool.take(payload.len());
-        let bytes = buf.get(payload).unwrap_or_default();
-        copy.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
-        (Data::whole(Shared::from(copy)), buf)
+        let copy = pool.copy_of(buf.get(payload.clone()).unwrap_or_default());
+        (Data::unchecked(Shared::from(copy), 0..payload.len()), buf)
     } else {
-        (Data::new(Shared::from(buf), payload), pool.take(READ_BUFFER))
+        (
+            Data::unchecked(Shared::from(buf), payload),
+            pool.take(READ_BUFFER),
+        )
     }
 }

@@ -115,7 +115,7 @@ impl Ublk {
                     self.commit(tag, IO_ERROR, reactor);
                     return Incoming::Nothing;
                 }
-                let data = Data::whole(buf.into());
+                let data = Data::unchecked(buf.into(), 0..len as usize);
                 done(Request::Write { range, data, fua }, ReplyKind::Written { len })
             }
             Operation::Flush => done(Request::Flush, ReplyKind::Done),
@@ -139,7 +139,7 @@ impl Ublk {
     }
 
     fn copy_read_data(&self, tag: u16, data: &Data) -> i32 {
-        let bytes = data.buffer.get(data.range.clone()).unwrap_or_default();
+        let bytes = data.bytes();
         match self.queue.write_data(tag, bytes) {
             Ok(()) => i32::try_from(bytes.len()).unwrap_or(IO_ERROR),
             Err(error) => {

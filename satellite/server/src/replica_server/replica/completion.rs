@@ -2,7 +2,8 @@
 
 use std::io;
 
-use stor_device::{BufPool, Completion, Outcome, Reactor, Shared};
+use stor_device::{Buf, BufPool, Completion, Outcome, Reactor};
+use stor_replication::checksum::Mode;
 use stor_replication::metadata_format::PAGE;
 use stor_replication::replica::{DiskError, Event};
 use stor_replication::time::Time;
@@ -40,11 +41,18 @@ impl Served {
         tokens: &mut impl Tokens,
     ) -> Option<Event<Data>> {
         self.pending -= 1;
-        let is_read = matches!(work, Work::Read { .. } | Work::CowRead { .. });
+        // The checksums come first, because their pass fetches the data into the CPU's cache efficiently.
+        let data = match work {
+            Work::Read { len, .. } => completion.buf.take().map(|buf| self.read_data(buf, len)),
+            _ => None,
+        };
+        let cow_data = completion
+            .buf
+            .as_deref()
+            .filter(|_| matches!(work, Work::CowRead { .. }));
+        let read = data.as_ref().map(Data::bytes).or(cow_data);
         //= docs/dev/replication.md#R2
-        if (work == Work::Page || is_read && completion.buf.as_deref().is_some_and(may_be_lost))
-            && self.is_truncated(reactor)
-        {
+        if (work == Work::Page || read.is_some_and(may_be_lost)) && self.is_truncated(reactor) {
             completion.result = Err(io::ErrorKind::UnexpectedEof.into());
         }
         if matches!(work, Work::CowRead { .. } | Work::CowWrite { .. }) {
@@ -77,14 +85,10 @@ impl Served {
                 op,
                 result: Err(DiskError::Failed),
             }),
-            (Work::Read { op, len }, Ok(())) => {
-                let mut buf = completion.buf?;
-                buf.set_len(len);
-                Some(Event::DiskDone {
-                    op,
-                    result: Ok(Some(Data::whole(Shared::from(buf)))),
-                })
-            }
+            (Work::Read { op, .. }, Ok(())) => Some(Event::DiskDone {
+                op,
+                result: Ok(Some(data?)),
+            }),
             (Work::Zero { op, flush: true, .. }, Ok(())) => {
                 self.pending += 1;
                 let token = tokens.token(Work::Sync { op, flush: true });
@@ -126,6 +130,15 @@ impl Served {
                     bytes: page.map(|page| page.to_vec()).unwrap_or_default(),
                 })
             }
+        }
+    }
+
+    fn read_data(&self, buf: Buf, len: usize) -> Data {
+        let data = Data::unchecked(buf.into(), 0..len);
+        if self.checksums.status.mode == Mode::Off {
+            data.checked()
+        } else {
+            data.checked_by_sector()
         }
     }
 

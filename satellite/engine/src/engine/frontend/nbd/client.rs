@@ -8,7 +8,7 @@ use std::io;
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
 use stor_replication::engine::IoError;
 use stor_satellite_control::engine_control::NbdConnection;
-use stor_satellite_network::receive_batch::ReceiveBatch;
+use stor_satellite_network::receive_batch::{LOOKAHEAD, ReceiveBatch};
 use stor_transport::nbd::{
     self, Command, ContextId, Cookie, ErrorCode, Export, Handshake, NbdError, Negotiated, Progress,
     REQUEST_BYTES, Request,
@@ -223,7 +223,7 @@ impl Client {
     /// the inbox.
     fn decode(
         &mut self,
-        buf: Buf,
+        mut buf: Buf,
         count: usize,
         pool: &BufPool,
         incoming: &mut Vec<Incoming>,
@@ -236,10 +236,18 @@ impl Client {
             }
             Some((request, _)) => {
                 self.arrived(request, Some(buf), incoming);
-                self.idle_inbox.take().unwrap_or_else(|| pool.take(INBOX_SIZE))
+                let mut inbox = self.idle_inbox.take().unwrap_or_else(|| pool.take(INBOX_SIZE));
+                // The next request is probably a large write too.
+                inbox.set_len(if request.payload_len() as usize >= INBOX_SIZE {
+                    LOOKAHEAD
+                } else {
+                    INBOX_SIZE
+                });
+                inbox
             }
             None => {
                 self.buffered += count;
+                buf.set_len(INBOX_SIZE);
                 buf
             }
         };

@@ -54,6 +54,8 @@ pub(super) struct Server {
     next_client: u64,
     /// Clients with replies to send.
     to_flush: Vec<u64>,
+    /// The requests of one receive. It keeps its capacity for the next.
+    incoming: Vec<Incoming>,
     marker: ClientMarker,
     /// Rate-limits log messages about rejected clients.
     log_limiter: LogLimiter,
@@ -84,6 +86,7 @@ impl Server {
             clients: FastMap::default(),
             next_client: 1,
             to_flush: Vec::new(),
+            incoming: Vec::new(),
             marker: ClientMarker::new(control),
             log_limiter: LogLimiter::default(),
         })
@@ -158,7 +161,7 @@ impl Server {
         let pause = context.in_flight.is_full() || client.is_backlogged();
         // An interrupted receive pauses the client even if the handover has been abandoned since.
         context.arrivals.paused |= pause || completion.result.is_err();
-        let mut requests = Vec::new();
+        let mut requests = std::mem::take(&mut self.incoming);
         let received = client.received(
             completion,
             pause,
@@ -178,8 +181,9 @@ impl Server {
             }
             self.marker.record();
         }
-        let requests = requests.into_iter().map(|request| to_volume_request(id, request));
-        context.arrivals.requests.extend(requests);
+        let arrivals = requests.drain(..).map(|request| to_volume_request(id, request));
+        context.arrivals.requests.extend(arrivals);
+        self.incoming = requests;
         if let Err(error) = received {
             tracing::debug!(client = id, %error, "client dropped");
             self.drop_client(id, context);
@@ -278,7 +282,7 @@ impl Frontend for Server {
     }
 
     fn flush(&mut self, context: &mut Context<'_>) {
-        for id in std::mem::take(&mut self.to_flush) {
+        while let Some(id) = self.to_flush.pop() {
             let client = self.clients.get_mut(&id);
             if client.is_some_and(|client| client.flush(context.reactor)) {
                 self.drop_client(id, context);
@@ -344,7 +348,7 @@ fn to_volume_request(client: u64, (request, payload): Incoming) -> (Requester, R
             ReplyKind::Done,
             Request::Write {
                 range,
-                data: Data::whole(payload.into()),
+                data: Data::unchecked(payload.into(), 0..request.length as usize),
                 fua,
             },
         ),

@@ -4,22 +4,18 @@
 //! capacity. Its content is unspecified: a reused buffer still holds its previous data. Buffers and pools are
 //! `!Send`, like the reactor that fills them.
 
-use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+mod memory;
+
 use std::cell::RefCell;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::ptr::NonNull;
 use std::rc::Rc;
 use std::time::Duration;
 
-use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+use self::memory::{HugePages, Memory};
 
 /// Alignment and minimum capacity of every buffer. It satisfies the direct I/O requirements of any disk.
 pub const ALIGN: usize = 4096;
-
-/// Buffers of at least this capacity are allocated with `mmap`, so that freeing them returns the memory to
-/// the kernel immediately. The heap would retain it, and an idle process would stay at its peak size.
-const MMAP_THRESHOLD: usize = 128 << 10;
 
 /// Number of size classes: 4 KiB, 8 KiB, … 16 MiB. Larger buffers are never cached.
 const SIZE_CLASSES: usize = 13;
@@ -35,7 +31,8 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A heap buffer aligned to [`ALIGN`] with a fixed capacity and a length.
 pub struct Buf {
-    memory: Memory,
+    /// Has other references only within a [`Shared`]. The count is pooled with the memory, so sharing allocates nothing.
+    memory: Rc<Memory>,
     len: usize,
     cache: Option<Rc<BufCache>>,
 }
@@ -78,7 +75,7 @@ impl Deref for Buf {
 
 impl DerefMut for Buf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; `&mut self` makes the access exclusive.
+        // SAFETY: as in `deref`. A `Shared` gives out no `&mut Buf`, so `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.memory.start.as_ptr(), self.len) }
     }
 }
@@ -100,26 +97,43 @@ impl fmt::Debug for Buf {
 
 impl Drop for Buf {
     fn drop(&mut self) {
-        if let Some(cache) = self.cache.take() {
-            cache.put(&mut self.memory);
+        if let Some(cache) = self
+            .cache
+            .as_ref()
+            .filter(|_| Rc::strong_count(&self.memory) == 1)
+        {
+            cache.put(&self.memory);
         }
     }
 }
 
 /// A reference-counted buffer that several operations can read at the same time. Cheap to clone.
-#[derive(Clone)]
-pub struct Shared(Rc<Buf>);
+pub struct Shared(Buf);
+
+impl Clone for Shared {
+    fn clone(&self) -> Self {
+        Self(Buf {
+            memory: Rc::clone(&self.0.memory),
+            len: self.0.len,
+            cache: self.0.cache.clone(),
+        })
+    }
+}
 
 impl Shared {
     /// Returns the inner buffer if this is the last reference.
     pub fn try_into_buf(self) -> Result<Buf, Self> {
-        Rc::try_unwrap(self.0).map_err(Self)
+        if Rc::strong_count(&self.0.memory) == 1 {
+            Ok(self.0)
+        } else {
+            Err(self)
+        }
     }
 }
 
 impl From<Buf> for Shared {
     fn from(buf: Buf) -> Self {
-        Self(Rc::new(buf))
+        Self(buf)
     }
 }
 
@@ -162,12 +176,20 @@ impl BufPool {
         Self::with_limit(EVENT_LOOP_CACHE_LIMIT)
     }
 
+    /// Like [`BufPool::for_event_loop`], for buffers that go to a disk. Large ones are parts of huge pages.
+    pub fn for_disk_io() -> Self {
+        let pool = Self::for_event_loop();
+        pool.cache.huge_pages.replace(Some(HugePages::default()));
+        pool
+    }
+
     /// Creates a pool that caches at most `bytes` of unused buffers.
     pub fn with_limit(bytes: usize) -> Self {
         Self {
             cache: Rc::new(BufCache {
                 limit: bytes,
                 free_lists: RefCell::new(FreeLists::default()),
+                huge_pages: RefCell::new(None),
             }),
         }
     }
@@ -178,7 +200,13 @@ impl BufPool {
         let class = class_of(len);
         let memory = class.and_then(|class| self.cache.get(class)).unwrap_or_else(|| {
             let size = class.map_or_else(|| len.next_multiple_of(ALIGN), |class| ALIGN << class);
-            Memory::zeroed(size)
+            let part = self
+                .cache
+                .huge_pages
+                .borrow_mut()
+                .as_mut()
+                .and_then(|pages| pages.zeroed(size));
+            part.unwrap_or_else(|| Memory::zeroed(size))
         });
         Buf {
             memory,
@@ -240,6 +268,7 @@ fn class_of(len: usize) -> Option<usize> {
 struct BufCache {
     limit: usize,
     free_lists: RefCell<FreeLists>,
+    huge_pages: RefCell<Option<HugePages>>,
 }
 
 #[derive(Default)]
@@ -252,13 +281,13 @@ struct FreeLists {
 /// The cached buffers of one size class. The most recently used one is last, and is reused first.
 #[derive(Default)]
 struct FreeList {
-    buffers: Vec<Memory>,
+    buffers: Vec<Rc<Memory>>,
     /// The number of buffers at the front that were not taken since the last trim.
     unused: usize,
 }
 
 impl BufCache {
-    fn get(&self, class: usize) -> Option<Memory> {
+    fn get(&self, class: usize) -> Option<Rc<Memory>> {
         let mut lists = self.free_lists.borrow_mut();
         let list = lists.classes.get_mut(class)?;
         let memory = list.buffers.pop()?;
@@ -267,8 +296,8 @@ impl BufCache {
         Some(memory)
     }
 
-    /// Caches the memory if that stays within the limit. Otherwise the caller keeps the memory and frees it.
-    fn put(&self, memory: &mut Memory) {
+    /// Caches the memory if that stays within the limit. The caller drops its reference next.
+    fn put(&self, memory: &Rc<Memory>) {
         let mut lists = self.free_lists.borrow_mut();
         if lists.bytes + memory.size > self.limit {
             return;
@@ -277,58 +306,8 @@ impl BufCache {
             return;
         };
         let size = memory.size;
-        list.buffers.push(std::mem::replace(memory, Memory::NONE));
+        list.buffers.push(Rc::clone(memory));
         lists.bytes += size;
-    }
-}
-
-/// Owned, aligned, initialised memory.
-struct Memory {
-    start: NonNull<u8>,
-    size: usize,
-}
-
-impl Memory {
-    /// An empty placeholder that owns no allocation.
-    const NONE: Self = Self {
-        start: NonNull::dangling(),
-        size: 0,
-    };
-
-    fn zeroed(size: usize) -> Self {
-        let Ok(layout) = Layout::from_size_align(size, ALIGN) else {
-            handle_alloc_error(Layout::new::<u8>());
-        };
-        let start = if size >= MMAP_THRESHOLD {
-            let flags = ProtFlags::READ | ProtFlags::WRITE;
-            // SAFETY: a new anonymous mapping at an address chosen by the kernel overlaps no other memory.
-            let mapped = unsafe { mmap_anonymous(std::ptr::null_mut(), size, flags, MapFlags::PRIVATE) };
-            mapped.ok().and_then(|address| NonNull::new(address.cast::<u8>()))
-        } else {
-            // SAFETY: callers round the size up to a non-zero multiple of `ALIGN`.
-            NonNull::new(unsafe { alloc_zeroed(layout) })
-        };
-        match start {
-            Some(start) => Self { start, size },
-            None => handle_alloc_error(layout),
-        }
-    }
-}
-
-impl Drop for Memory {
-    fn drop(&mut self) {
-        if self.size == 0 {
-            return;
-        }
-        if self.size >= MMAP_THRESHOLD {
-            // SAFETY: `zeroed` created the mapping with this size, and no references to it remain.
-            if let Err(error) = unsafe { munmap(self.start.as_ptr().cast(), self.size) } {
-                tracing::error!(%error, size = self.size, "cannot unmap a buffer; its memory is leaked");
-            }
-        } else if let Ok(layout) = Layout::from_size_align(self.size, ALIGN) {
-            // SAFETY: `zeroed` allocated the memory with the same layout, and no references to it remain.
-            unsafe { dealloc(self.start.as_ptr(), layout) }
-        }
     }
 }
 
@@ -384,6 +363,25 @@ mod tests {
     }
 
     #[test]
+    fn parts_of_huge_pages_do_not_overlap_and_outlive_their_pool() {
+        let pool = BufPool::for_disk_io();
+        // More than the limit for huge pages, and sizes that leave gaps in them.
+        let sizes = [64 << 10, 1 << 20, 4096, 2 << 20, 100 << 10, 4 << 20].repeat(12);
+        let mut buffers: Vec<Buf> = sizes.into_iter().map(|size| pool.take(size)).collect();
+        drop(pool);
+        for (byte, buf) in (1..).zip(&mut buffers) {
+            assert_eq!(
+                (buf.as_ptr() as usize % ALIGN, buf[0], buf[buf.len() - 1]),
+                (0, 0, 0)
+            );
+            buf.fill(byte);
+        }
+        for (byte, buf) in (1..).zip(buffers) {
+            assert!(buf.chunks(ALIGN).all(|page| page[0] == byte));
+        }
+    }
+
+    #[test]
     fn buffer_outlives_its_pool() {
         let pool = BufPool::new();
         let mut buf = pool.take(100);
@@ -399,6 +397,7 @@ mod tests {
         let two = one.clone();
         let one = one.try_into_buf().unwrap_err();
         drop(two);
+        assert_eq!(pool.cached_bytes(), 0);
         assert_eq!(one.try_into_buf().unwrap().len(), 10);
         assert_eq!(pool.cached_bytes(), 4096);
     }
