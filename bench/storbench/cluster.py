@@ -101,11 +101,12 @@ class Cluster:
         """Attaches a volume as an NBD export. Its servers are its engine and all daemons."""
         self.ctl("volume", "attach", name, "--node", node, "--transport", "socket", *["--force"] * force)
         volume = self.volume(name)
-        return Target(
-            label or f"{self.build.name}, volume {name}",
-            {"ioengine": "nbd", "uri": volume["attachments"][0]["nbd_uri"]},
-            [*self.daemons().values(), self.engines()[volume["id"]]],
-        )
+        options = {"ioengine": "nbd", "uri": volume["attachments"][0]["nbd_uri"]}
+        return self.target(label or f"{self.build.name}, volume {name}", options, volume)
+
+    def target(self, label: str, options: Options, volume: Object) -> Target:
+        engine = self.engines()[volume["id"]]
+        return Target(label, options, [*self.daemons().values(), engine], engines=[engine])
 
     @contextmanager
     def device(self, name: str, label: str) -> Iterator[Target]:
@@ -118,7 +119,7 @@ class Cluster:
                 raise process.Failure("this machine has no ublk, nbd or fuse device; select other --jobs")
             process.note(f"{label}: volume {name} uses {attachment['transport']}")
             options: Options = {"ioengine": "libaio", "direct": 1, "filename": attachment["device"]}
-            yield Target(label, options, [*self.daemons().values(), self.engines()[volume["id"]]])
+            yield self.target(label, options, volume)
         finally:
             self.ctl("volume", "detach", name)
 

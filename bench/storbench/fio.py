@@ -30,11 +30,13 @@ class Target:
     env: Mapping[str, str] = field(default_factory=dict)
     # The file that the server writes through the page cache.
     cached_file: Path | None = None
+    # The servers that are Stor's engines.
+    engines: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
 class Result:
-    """One run. `client_us` and `server_us` are CPU time per request, the first of fio's job thread."""
+    """One run. CPU time per request is `client_us` for fio's job thread, and `server_us` with `engine_us`."""
 
     requests: int
     iops: float
@@ -43,6 +45,7 @@ class Result:
     server_us: float
     client_us: float = 0
     mib_per_s: float = 0
+    engine_us: float = 0
 
     @property
     def cpu_us(self) -> float:
@@ -59,7 +62,7 @@ class Load:
         job.write_text("[job]\n" + "".join(f"{key}={value}\n" for key, value in settings.items()))
         self.target, self.scratch = target, scratch
         self.timeout = TIMEOUT + int(str(options.get("runtime", 0)).removesuffix("ms")) // 1000
-        self.cpu_before = cpu_seconds(target.servers)
+        self.cpu_before, self.engine_before = cpu_seconds(target.servers), cpu_seconds(target.engines)
         with (scratch / "log").open("wb") as log:
             self.child = subprocess.Popen(
                 ["fio", "--output-format=json", "--output=result.json", job],
@@ -86,6 +89,7 @@ class Load:
                 raise Timeout(f"fio on {self.target.name} has not finished after {self.timeout} s")
         status = self.child.wait()
         servers = cpu_seconds(self.target.servers) - self.cpu_before
+        engine = cpu_seconds(self.target.engines) - self.engine_before
         output = self.scratch / "result.json"
         text = output.read_text() if output.exists() else ""
         job = json.loads(text[text.index("{") :])["jobs"][0] if '"jobs"' in text else None
@@ -104,6 +108,7 @@ class Load:
             max_us=side["lat_ns"]["max"] / 1e3,
             client_us=(job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] * 1e3 / side["total_ios"],
             server_us=servers / side["total_ios"] * 1e6,
+            engine_us=engine / side["total_ios"] * 1e6,
         )
 
 

@@ -8,7 +8,13 @@ from statistics import median
 from .. import counters, fio, paired, table
 from ..process import note
 
-FIGURES = {"iops": "per second", "p99_us": "p99 µs", "client_us": "client µs", "server_us": "server µs"}
+FIGURES = {
+    "iops": "per second",
+    "p99_us": "p99 µs",
+    "client_us": "client µs",
+    "server_us": "server µs",
+    "engine_us": "engine µs",
+}
 RATIOS = {"iops": "rate", "p99_us": "p99", "server_us": "server CPU"}
 
 
