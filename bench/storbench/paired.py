@@ -7,7 +7,7 @@ drift, so their ratio cancels it.
 import argparse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from math import comb
+from math import comb, inf
 from statistics import median
 from typing import TypeVar
 
@@ -45,10 +45,11 @@ class Ratio:
 
 
 def ratio(values: Sequence[float], bases: Sequence[float]) -> Ratio | None:
-    """Returns None if a base is zero. The interval is that of the sign test, which suits any distribution."""
-    if not all(bases):
+    """Returns None if all bases are zero. The interval is that of the sign test, which suits any distribution."""
+    if not any(bases):
         return None
-    ratios = sorted(value / base for value, base in zip(values, bases, strict=True))
+    # A run during a stall of the disk can use less CPU time than fio can measure.
+    ratios = sorted(value / base if base else inf for value, base in zip(values, bases, strict=True))
     interval, outside = None, 0.0
     for rank, bounds in enumerate(zip(ratios, reversed(ratios), strict=True)):
         outside += 2 * comb(len(ratios), rank) / 2 ** len(ratios)
