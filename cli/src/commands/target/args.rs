@@ -34,7 +34,7 @@ pub(crate) enum TargetVerb {
         /// Target name
         #[arg(add = completion::targets(), value_parser = parse::existing)]
         name: String,
-        /// The new gateway [default: the first standby node]
+        /// The new gateway [default: the first spare gateway]
         #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing)]
         to: Option<String>,
     },

@@ -51,7 +51,7 @@ pub(super) fn table(targets: &[Target]) -> Table {
         Column::left("ADDRESS"),
         Column::left("STATE"),
         Column::left("GATEWAY"),
-        Column::left("STANDBY"),
+        Column::left("SPARES"),
         Column::optional("REASON"),
     ]);
     for target in targets {
@@ -87,7 +87,7 @@ pub(super) fn describe(Described { target, secrets }: &Described) -> String {
         .field("State", state(target))
         .field("Nodes", joined(&target.nodes, "all storage nodes"))
         .field("Gateway", target.gateway.as_deref().unwrap_or("none"))
-        .field("Standby", joined(&target.standby, "none"))
+        .field("Spare gateways", joined(&target.standby, "none"))
         .optional("Reason", target.reason.as_str());
     let mut text = fields.render();
     for initiator in &target.initiators {

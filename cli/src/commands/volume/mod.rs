@@ -90,7 +90,7 @@ pub(crate) enum VolumeVerb {
         /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
-        /// New size, such as 20Gi, or an increase, such as +5Gi; must not be smaller than the current size. Replaces the target of a
+        /// New size, such as 20Gi, or an increase, such as +5Gi; must not be smaller than the current size. Replaces a
         /// pending resize
         #[arg(value_parser = resize::NewSize::parse, required_unless_present = "cancel")]
         size: Option<resize::NewSize>,

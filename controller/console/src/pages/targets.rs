@@ -27,7 +27,7 @@ pub(crate) async fn list(session: Session) -> Response {
         ]
     };
     let columns = [
-        "Name", "State", "Volume", "Protocol", "Address", "Gateway", "Standby",
+        "Name", "State", "Volume", "Protocol", "Address", "Gateway", "Spares",
     ];
     let empty =
         "No targets yet. A target exports a volume over iSCSI or NVMe/TCP to hosts without a satellite.";
@@ -88,7 +88,7 @@ fn details(session: &Session, target: &Target) -> Markup {
         ),
         ("Gateway", gateway(target)),
         (
-            "Standby",
+            "Spare gateways",
             if target.standby.is_empty() {
                 text("none")
             } else {
