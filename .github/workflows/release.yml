@@ -1,5 +1,5 @@
 # Builds the packages for amd64 and arm64 when a tag vVERSION is pushed, and drafts a GitHub release.
-# docs/install/packages.md lists the repository variables.
+# CONTRIBUTING.md lists the repository variables.
 name: Release
 
 on:
