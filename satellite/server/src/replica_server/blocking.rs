@@ -321,20 +321,24 @@ impl Loop<'_> {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let next = served.next_for_pre_sync();
-        let data = served.spec.data.clone();
-        match next {
+        match served.next_for_pre_sync() {
             Next::Wait => {}
-            Next::Create => self.spawn_task(
-                key,
-                move || TaskResult::CloneCreated(pre_resync_clone::create(&data)),
-                |error| TaskResult::CloneCreated(Err(error)),
-            ),
-            Next::Remove => self.spawn_task(
-                key,
-                move || TaskResult::CloneRemoved(pre_resync_clone::remove_all(&data)),
-                |error| TaskResult::CloneRemoved(Err(error)),
-            ),
+            Next::Create => {
+                let data = served.spec.data.clone();
+                self.spawn_task(
+                    key,
+                    move || TaskResult::CloneCreated(pre_resync_clone::create(&data)),
+                    |error| TaskResult::CloneCreated(Err(error)),
+                );
+            }
+            Next::Remove => {
+                let data = served.spec.data.clone();
+                self.spawn_task(
+                    key,
+                    move || TaskResult::CloneRemoved(pre_resync_clone::remove_all(&data)),
+                    |error| TaskResult::CloneRemoved(Err(error)),
+                );
+            }
             Next::Proceed => {
                 for (conn, header, authorised) in std::mem::take(&mut served.waiting_opens) {
                     let open = Event::Open {
