@@ -187,3 +187,46 @@ fn replica_is_not_served_while_another_server_holds_its_files() {
             .then_some(())
     });
 }
+
+/// One receive holds a thousand requests. Started together, these would overflow the queues of the replicas.
+#[test]
+fn burst_of_reads_stays_within_the_limits_while_its_client_does_not_read() {
+    const LEN: usize = 1 << 20;
+    const COUNT: u64 = 600;
+    let dir = directory();
+    let storage = Storage::new(dir.path(), 2);
+    let mut engine = Engine::start(dir.path(), &storage, storage.row());
+    engine.wait_serving();
+    let (mut burst, mut other) = (engine.client().into_stream(), engine.client());
+    other.write(0, &vec![7; LEN]).unwrap();
+    let request = |cookie: u64| {
+        let header = [0x25, 0x60, 0x95, 0x13, 0, 0, 0, 0];
+        [
+            &header[..],
+            &cookie.to_be_bytes(),
+            &[0; 8],
+            &LEN.to_be_bytes()[4..],
+        ]
+        .concat()
+    };
+    burst
+        .write_all(&(0..COUNT).flat_map(request).collect::<Vec<u8>>())
+        .unwrap();
+    let mut reply = vec![0; 16 + LEN];
+    burst.read_exact(&mut reply).unwrap();
+    // This write overlaps the reads, so it waits for all that have started.
+    other.write(0, &vec![7; LEN]).unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", engine.child.id())).unwrap();
+    let peak = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .unwrap();
+    let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
+    assert!(peak_kib < 256 << 10, "the engine has used {peak_kib} KiB");
+    for _ in 1..COUNT {
+        burst.read_exact(&mut reply).unwrap();
+        assert_eq!((&reply[4..8], reply[16], reply[15 + LEN]), (&[0; 4][..], 7, 7));
+    }
+    drop((burst, other));
+    assert!(engine.stop(), "the shutdown was not clean");
+}

@@ -115,6 +115,7 @@ impl EventLoop {
         };
         let mut requests = Requests::default();
         requests.rate_limiter.set(config.limits);
+        requests.forwards = config.forwards;
         Ok(Self {
             reactor,
             pool,
@@ -215,6 +216,7 @@ impl EventLoop {
             self.paused = false;
             while self.with_frontend(|frontend, context| frontend.resume(context)) {}
         }
+        self.with_frontend(|frontend, context| frontend.deliver_queued(context));
         while let Some((io, request)) = self.requests.zeroing.next() {
             self.step(Event::Submit { io, request });
         }

@@ -23,6 +23,32 @@ pub(super) const MAX_REQUESTS: usize = 512;
 /// Maximum bytes of reads and writes in flight. The request that crosses the limit is still admitted.
 pub(super) const MAX_BYTES: usize = 32 << 20;
 
+/// The lower limits of a secondary. Fifteen of them and their primary share one connection to each replica, which is
+/// closed above 4,096 requests or 256 MiB.
+const SECONDARY_LIMITS: Room = Room {
+    requests: 192,
+    bytes: 8 << 20,
+};
+
+/// How much more the local clients may have in flight.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    requests: usize,
+    bytes: usize,
+}
+
+impl Room {
+    pub(super) fn is_left(self) -> bool {
+        self.requests > 0 && self.bytes > 0
+    }
+
+    /// Deducts a request that is about to be added.
+    pub(super) fn take(&mut self, request: &Request<Data>) {
+        self.requests = self.requests.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(size(request));
+    }
+}
+
 /// The sender of a request, to which the reply goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Requester {
@@ -88,6 +114,8 @@ pub(super) struct Requests {
     bytes: usize,
     /// Number of parts that belong to secondaries.
     secondary_parts: usize,
+    /// This engine is a secondary.
+    pub(super) forwards: bool,
     /// Local clients wait, whatever the limits, because of a handover.
     pub(super) held: bool,
     /// The rate limit for local clients.
@@ -99,13 +127,28 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Whether local clients must wait. Requests of secondaries are not counted: they have their own limits
-    /// and would otherwise starve local clients.
+    /// Whether local clients must wait.
     pub(super) fn is_full(&self) -> bool {
-        self.held
-            || self.parts.len() - self.secondary_parts >= MAX_REQUESTS
-            || self.bytes >= MAX_BYTES
-            || self.throttled_until().is_some()
+        self.held || !self.room().is_left() || self.throttled_until().is_some()
+    }
+
+    /// Requests of secondaries are not counted: they have their own limits and would otherwise starve local clients.
+    pub(super) fn room(&self) -> Room {
+        let own_limits = Room {
+            requests: MAX_REQUESTS,
+            bytes: MAX_BYTES,
+        };
+        let limits = if self.forwards {
+            SECONDARY_LIMITS
+        } else {
+            own_limits
+        };
+        Room {
+            requests: limits
+                .requests
+                .saturating_sub(self.parts.len() - self.secondary_parts),
+            bytes: limits.bytes.saturating_sub(self.bytes),
+        }
     }
 
     /// The number of requests in flight.
@@ -302,6 +345,31 @@ mod tests {
         expected.read_latency.record(Duration::from_micros(250));
         expected.flush_latency = expected.read_latency;
         assert_eq!(requests.counters, expected);
+    }
+
+    #[test]
+    fn all_attachments_together_stay_within_the_limit_of_a_replica() {
+        let admitted = |forwards, len| {
+            let mut requests = Requests {
+                forwards,
+                ..Requests::default()
+            };
+            let requester = Requester::Ublk {
+                tag: 0,
+                reply_kind: ReplyKind::Done,
+            };
+            while !requests.is_full() {
+                requests.add(
+                    at(0),
+                    requester,
+                    Request::Read(ByteRange::new(0, len)),
+                    &mut Vec::new(),
+                );
+            }
+            requests.depth()
+        };
+        let total = |len| admitted(false, len) + 15 * admitted(true, len);
+        assert!(total(4096) < stor_replication::replica::MAX_IN_FLIGHT && total(1 << 20) < 256);
     }
 
     #[test]

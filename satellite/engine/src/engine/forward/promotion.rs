@@ -57,6 +57,7 @@ impl EventLoop {
         let previous = std::mem::replace(&mut self.engine, engine);
         tracing::info!(epoch = %config.epoch, "promoted to primary: this engine now serves the volume");
         self.requests.rate_limiter.set(config.limits);
+        self.requests.forwards = false;
         self.config = config;
         self.agent.promoted(self.config.epoch);
         self.step(Event::Timeouts(self.config.timeouts));

@@ -66,6 +66,10 @@ pub(super) trait Frontend {
     /// Answers a request for extents.
     fn reply_extents(&mut self, _requester: Requester, _extents: &[Extent]) {}
 
+    /// Delivers requests that were read beyond [`Requests::room`], as far as there is room now. Unlike
+    /// [`Self::resume`], it is also called during a handover, which waits for these requests.
+    fn deliver_queued(&mut self, _context: &mut Context<'_>) {}
+
     /// Sends the replies that were queued during a batch of completions.
     fn flush(&mut self, _context: &mut Context<'_>) {}
 

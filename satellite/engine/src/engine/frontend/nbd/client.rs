@@ -1,8 +1,10 @@
 //! One NBD client connection on the engine's socket: parses requests and sends replies.
 //!
 //! Receiving pauses while the engine is at its request limits (see [`Client::received`]). Further requests
-//! then stay in the client's socket.
+//! then stay in the client's socket. One receive can hold a thousand large reads, so parsed requests wait in a queue
+//! until the engine has room for them.
 
+use std::collections::VecDeque;
 use std::io;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
@@ -70,6 +72,8 @@ pub(super) struct Client {
     payload: Option<(Request, usize)>,
     /// A rejected request whose payload is still being skipped.
     rejected: Option<Rejected>,
+    /// The requests that the engine has not taken yet. Receiving pauses for them, so there are at most two batches.
+    pub(super) incoming: VecDeque<Incoming>,
     paused: bool,
     out: Vec<Segment>,
     /// Bytes queued and not yet handed to a send.
@@ -135,6 +139,7 @@ impl Client {
             idle_inbox: None,
             payload: None,
             rejected: None,
+            incoming: VecDeque::new(),
             paused: false,
             out: Vec::new(),
             out_bytes: 0,
@@ -182,7 +187,6 @@ impl Client {
         pause: bool,
         reactor: &mut Reactor,
         pool: &BufPool,
-        incoming: &mut Vec<Incoming>,
         export: &Export,
     ) -> Result<(), ClientError> {
         if completion.result.as_ref().is_err_and(is_interrupted) {
@@ -195,14 +199,14 @@ impl Client {
         let mut batch = ReceiveBatch::default();
         loop {
             let was_full = self.receive_offset() + count == buf.len();
-            buf = self.decode(buf, count, pool, incoming, export)?;
+            buf = self.decode(buf, count, pool, export)?;
             if pause && self.payload.is_none() {
                 self.idle_inbox = Some(buf);
                 self.paused = true;
                 return Ok(());
             }
             let from = self.receive_offset();
-            count = if batch.continues(count, incoming.len()) && was_full && !pause {
+            count = if batch.continues(count, self.incoming.len()) && was_full && !pause {
                 reactor.recv_now(self.fd, buf.get_mut(from..).unwrap_or_default())
             } else {
                 0
@@ -226,7 +230,6 @@ impl Client {
         mut buf: Buf,
         count: usize,
         pool: &BufPool,
-        incoming: &mut Vec<Incoming>,
         export: &Export,
     ) -> Result<Buf, ClientError> {
         let mut inbox = match self.payload.take() {
@@ -235,7 +238,7 @@ impl Client {
                 return Ok(buf);
             }
             Some((request, _)) => {
-                self.arrived(request, Some(buf), incoming);
+                self.arrived(request, Some(buf));
                 let mut inbox = self.idle_inbox.take().unwrap_or_else(|| pool.take(INBOX_SIZE));
                 // The next request is probably a large write too.
                 inbox.set_len(if request.payload_len() as usize >= INBOX_SIZE {
@@ -251,7 +254,7 @@ impl Client {
                 buf
             }
         };
-        let start = self.parse(&inbox, pool, incoming, export)?;
+        let start = self.parse(&inbox, pool, export)?;
         inbox.copy_within(start.at..self.buffered, 0);
         self.buffered -= start.at;
         let Some((request, payload, filled)) = start.partial else {
@@ -267,6 +270,11 @@ impl Client {
         self.out_bytes > MAX_QUEUED_REPLY_BYTES
     }
 
+    /// Whether no more requests may be read from the client, whatever room the engine has.
+    pub(super) fn must_wait(&self) -> bool {
+        self.is_backlogged() || !self.incoming.is_empty()
+    }
+
     /// Resumes receiving.
     pub(super) fn resume(&mut self, reactor: &mut Reactor) {
         if std::mem::take(&mut self.paused)
@@ -278,13 +286,7 @@ impl Client {
     }
 
     /// Parses all complete requests in the inbox.
-    fn parse(
-        &mut self,
-        inbox: &Buf,
-        pool: &BufPool,
-        incoming: &mut Vec<Incoming>,
-        export: &Export,
-    ) -> Result<Parsed, ClientError> {
+    fn parse(&mut self, inbox: &Buf, pool: &BufPool, export: &Export) -> Result<Parsed, ClientError> {
         let mut at = 0;
         loop {
             let rest = inbox.get(at..self.buffered).unwrap_or_default();
@@ -337,7 +339,7 @@ impl Client {
                 continue;
             }
             if len == 0 {
-                self.arrived(request, None, incoming);
+                self.arrived(request, None);
                 continue;
             }
             let available = inbox.get(at..self.buffered).unwrap_or_default();
@@ -353,17 +355,17 @@ impl Client {
                     partial: Some((request, payload, filled)),
                 });
             }
-            self.arrived(request, Some(payload), incoming);
+            self.arrived(request, Some(payload));
         }
     }
 
     /// Handles a completely received request.
-    fn arrived(&mut self, request: Request, payload: Option<Buf>, incoming: &mut Vec<Incoming>) {
+    fn arrived(&mut self, request: Request, payload: Option<Buf>) {
         if request.command == Command::Disconnect {
             self.disconnecting = true;
         } else {
             self.waiting += 1;
-            incoming.push((request, payload));
+            self.incoming.push_back((request, payload));
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod client;
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -27,7 +28,7 @@ use stor_transport::nbd::{self, Export};
 use super::{Connections, Context, Frontend};
 use crate::engine::EngineError;
 use crate::engine::event_loop::{FRONTEND, now};
-use crate::engine::request::{Outcome as Done, ReplyKind, Requester};
+use crate::engine::request::{Outcome as Done, ReplyKind, Requester, Room};
 use client::{Client, Incoming};
 
 /// Maximum number of concurrent clients.
@@ -54,8 +55,8 @@ pub(super) struct Server {
     next_client: u64,
     /// Clients with replies to send.
     to_flush: Vec<u64>,
-    /// The requests of one receive. It keeps its capacity for the next.
-    incoming: Vec<Incoming>,
+    /// Clients with queued requests, in the order of their turns.
+    queued: VecDeque<u64>,
     marker: ClientMarker,
     /// Rate-limits log messages about rejected clients.
     log_limiter: LogLimiter,
@@ -86,7 +87,7 @@ impl Server {
             clients: FastMap::default(),
             next_client: 1,
             to_flush: Vec::new(),
-            incoming: Vec::new(),
+            queued: VecDeque::new(),
             marker: ClientMarker::new(control),
             log_limiter: LogLimiter::default(),
         })
@@ -158,36 +159,48 @@ impl Server {
         let Some(client) = self.clients.get_mut(&id) else {
             return;
         };
-        let pause = context.in_flight.is_full() || client.is_backlogged();
+        let pause = context.in_flight.is_full() || client.must_wait();
         // An interrupted receive pauses the client even if the handover has been abandoned since.
         context.arrivals.paused |= pause || completion.result.is_err();
-        let mut requests = std::mem::take(&mut self.incoming);
-        let received = client.received(
-            completion,
-            pause,
-            context.reactor,
-            context.pool,
-            &mut requests,
-            &self.export,
-        );
+        let received = client.received(completion, pause, context.reactor, context.pool, &self.export);
         self.flush_later(id);
-        if !requests.is_empty() {
-            if self.is_abandoned(id, context.reactor) {
-                tracing::debug!(
-                    client = id,
-                    "discarding requests from a connection that its client has abandoned"
-                );
-                return self.drop_client(id, context);
-            }
-            self.marker.record();
+        if !self.queued.contains(&id) {
+            self.queued.push_back(id);
         }
-        let arrivals = requests.drain(..).map(|request| to_volume_request(id, request));
-        context.arrivals.requests.extend(arrivals);
-        self.incoming = requests;
+        self.deliver_queued(context);
         if let Err(error) = received {
             tracing::debug!(client = id, %error, "client dropped");
             self.drop_client(id, context);
         }
+    }
+
+    /// Delivers as many queued requests of a client as fit. Returns whether it has more.
+    fn deliver(&mut self, id: u64, room: &mut Room, context: &mut Context<'_>) -> bool {
+        match self.clients.get(&id) {
+            Some(client) if client.incoming.is_empty() => return false,
+            Some(client) if client.is_backlogged() => return true,
+            Some(_) => {}
+            None => return false,
+        }
+        if self.is_abandoned(id, context.reactor) {
+            tracing::debug!(
+                client = id,
+                "discarding requests from a connection that its client has abandoned"
+            );
+            self.drop_client(id, context);
+        }
+        let Some(client) = self.clients.get_mut(&id) else {
+            return false;
+        };
+        self.marker.record();
+        while room.is_left()
+            && let Some(incoming) = client.incoming.pop_front()
+        {
+            let (requester, request) = to_volume_request(id, incoming);
+            room.take(&request);
+            context.arrivals.requests.push((requester, request));
+        }
+        !client.incoming.is_empty()
     }
 
     /// Whether the client has abandoned a connection. It then resends the unanswered requests on another
@@ -210,7 +223,19 @@ impl Server {
 
     fn drop_client(&mut self, id: u64, context: &mut Context<'_>) {
         if let Some(client) = self.clients.remove(&id) {
+            self.queued.retain(|queued| *queued != id);
             context.reactor.close(client.fd());
+            // A client may disconnect without waiting for its writes. One that retries sends them again instead.
+            let requests = client
+                .incoming
+                .into_iter()
+                .map(|incoming| to_volume_request(id, incoming));
+            let changes =
+                requests.filter(|(_, request)| !matches!(request, Request::Read(_) | Request::Extents(_)));
+            for change in changes.filter(|_| !self.client_retries) {
+                self.marker.record();
+                context.arrivals.requests.push(change);
+            }
             context.arrivals.disconnected.push(id);
         }
     }
@@ -255,7 +280,7 @@ impl Frontend for Server {
 
     fn resume(&mut self, context: &mut Context<'_>) -> bool {
         for client in self.clients.values_mut() {
-            if client.is_backlogged() {
+            if client.must_wait() {
                 context.arrivals.paused = true;
             } else {
                 client.resume(context.reactor);
@@ -278,6 +303,18 @@ impl Frontend for Server {
         {
             to.extents(&request, extents);
             self.flush_later(client);
+        }
+    }
+
+    fn deliver_queued(&mut self, context: &mut Context<'_>) {
+        let mut room = context.in_flight.room();
+        for _ in 0..self.queued.len() {
+            if room.is_left()
+                && let Some(id) = self.queued.pop_front()
+                && self.deliver(id, &mut room, context)
+            {
+                self.queued.push_back(id);
+            }
         }
     }
 
