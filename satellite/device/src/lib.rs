@@ -1,8 +1,8 @@
 //! Safe wrappers for the system calls of Stor's data path.
 //!
 //! This is the only crate in the workspace that may contain `unsafe`, so the engine, the replica server and
-//! the transports are all safe Rust. It handles files, sockets, and loop, nbd, ublk and FUSE devices. It
-//! knows nothing about volumes, replicas or protocols.
+//! the transports are all safe Rust. It handles files, sockets, and loop, nbd, ublk and FUSE devices, and
+//! has the vector instructions for checksums. It knows nothing about volumes, replicas or protocols.
 
 pub mod blockdev;
 pub mod buffer;
