@@ -45,7 +45,7 @@ class Ratio:
 
 
 def ratio(values: Sequence[float], bases: Sequence[float]) -> Ratio | None:
-    """Returns None if all bases are zero. The interval is that of the sign test, which suits any distribution."""
+    """Returns None if all bases are zero. The interval is the sign test's, which suits any distribution."""
     if not any(bases):
         return None
     # A run during a stall of the disk can use less CPU time than fio can measure.
