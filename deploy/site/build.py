@@ -2,6 +2,7 @@
 """Builds the manual as a site in target/site. Fails on a warning, a missing page or a dead link."""
 
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -30,6 +31,8 @@ def problems() -> Iterator[str]:
 
 
 def main() -> None:
+    if shutil.which("mdbook") is None:
+        sys.exit("mdbook is missing; install it with `cargo install mdbook`")
     build = subprocess.run(["mdbook", "build"], cwd=ROOT, check=False, stderr=subprocess.PIPE, text=True)
     if build.returncode != 0 or "WARN" in build.stderr:
         sys.exit(build.stderr)

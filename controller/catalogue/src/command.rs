@@ -371,7 +371,7 @@ commands! {
     } => complete_recovery(*timeline), since 0;
     /// Rebuilds a volume's row from the state that its replicas report.
     AdoptVolume(adoption: recovery::Adoption)
-        => adopt_volume(adoption), since adoption.format.required_version();
+        => adopt_volume(adoption), since adoption.required_version();
 
     /// Creates a remote.
     CreateRemote(spec: Box<remote::StoredRemoteSpec>) => create_remote(spec), since spec.required_version();

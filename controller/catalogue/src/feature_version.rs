@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = INTEGRATIONS;
+pub const NEWEST: u32 = ADOPTED_KEYS;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -78,6 +78,8 @@ pub const SITES: u32 = 20;
 /// A session records its user's subject ID, and a token its creator. A webhook can have a format, and a new volume
 /// can have properties.
 pub const INTEGRATIONS: u32 = 21;
+/// An adoption can replace the wrapped key of a volume.
+pub const ADOPTED_KEYS: u32 = 22;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

@@ -185,6 +185,7 @@ fn action(random: &mut Random, index: u64) -> Action {
             owner: None,
             tenant: None,
             format: VolumeFormat::default(),
+            newer_key: None,
         }),
     }
 }

@@ -1,10 +1,11 @@
-//! Adoption of encrypted volumes that the catalogue does not know.
+//! Adoption of encrypted volumes that the catalogue does not know, or whose key is newer than the catalogue.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::ensure;
-use stor_tests::cluster::{self, CLIENT, CONTROLLERS, STORAGE};
+use stor_api::objects::{NodeState, VolumeState};
+use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
@@ -13,6 +14,81 @@ use crate::backups::storctl;
 use crate::catalogue::commands::wait_check;
 use crate::catalogue::disks_only::{add_storage, reinstall};
 use crate::catalogue::restored::restore;
+
+const NEW_PASSPHRASE: &str = "another";
+
+/// Changes the key of `db1`, and waits until its replicas record it.
+fn rekey(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+    let (old, new) = (
+        key_file(cluster, "key", PASSPHRASE)?,
+        key_file(cluster, "new", NEW_PASSPHRASE)?,
+    );
+    storctl(
+        cluster,
+        &format!("volume rekey db1 --key-file {old} --new-key-file {new}"),
+    )?;
+    let key = cluster
+        .run(cluster.client().volume_details("db1"))?
+        .wrapped_key
+        .unwrap();
+    for replica in volume.get()?.replicas {
+        let meta = fs::File::open(volume.files(&replica.node)?.1)?;
+        wait::until(wait::LONG, "both superblocks have the new key", || {
+            let mut pages = [0; 8192];
+            meta.read_exact_at(&mut pages, 0)?;
+            Ok(pages
+                .windows(key.len())
+                .filter(|part| *part == key.as_bytes())
+                .count()
+                == 2)
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn restored_catalogue_keeps_a_later_rekey() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        let (volume, mut image) = (create(cluster, 512)?, Image::new());
+        install_key(cluster, CLIENT, PASSPHRASE)?;
+        image.write(&volume.attach_socket()?, 512, 4096)?;
+        volume.detach(CLIENT)?;
+        let backup = cluster.scratch().join("catalogue.backup");
+        storctl(cluster, &format!("controller backup {}", backup.display()))?;
+        rekey(cluster, volume)?;
+        install_key(cluster, CLIENT, NEW_PASSPHRASE)?;
+
+        cluster.kill(&CONTROLLERS)?;
+        restore(cluster, &backup)?;
+        wait::that(wait::LONG, "the replicas' key keeps the volume locked", || {
+            let info = volume.get()?;
+            ensure!(info.state == VolumeState::CatalogueBehind, "{info:?}");
+            let checks = format!("{:?}", cluster.status()?.map(|status| status.checks));
+            Ok(checks.contains("another wrapped key").then_some(()).ok_or(checks))
+        })?;
+        let (old, third) = (
+            key_file(cluster, "key", PASSPHRASE)?,
+            key_file(cluster, "third", "3")?,
+        );
+        let (status, _, error) = cluster.storctl(&[
+            "volume",
+            "rekey",
+            "db1",
+            "--key-file",
+            &old,
+            "--new-key-file",
+            &third,
+        ])?;
+        ensure!(
+            status != 0 && error.contains("volume adopt db1"),
+            "{status} {error}"
+        );
+        storctl(cluster, "volume adopt db1")?;
+        cluster.wait_node(CLIENT, NodeState::Online)?;
+        image.check(&volume.attach_socket()?)?;
+        volume.detach(CLIENT)
+    })
+}
 
 #[test]
 fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
@@ -30,7 +106,7 @@ fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
         cluster.kill(&CONTROLLERS)?;
         restore(cluster, &backup)?;
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{}", before.id))?;
-        cluster.wait_node(CLIENT, stor_api::objects::NodeState::Online)?;
+        cluster.wait_node(CLIENT, NodeState::Online)?;
         storctl(cluster, &format!("volume adopt db1 --id {}", before.id))?;
         let after = cluster.run(cluster.client().volume_details("db1"))?;
         ensure!(
@@ -53,33 +129,10 @@ fn pools_alone_provide_the_sector_size_and_the_current_key() -> anyhow::Result<(
         image.write(&volume.attach_socket()?, 512, 4096)?;
         volume.detach(CLIENT)?;
         storctl(cluster, "volume clone db1 copy")?;
-        let (old, new) = (
-            key_file(cluster, "key", PASSPHRASE)?,
-            key_file(cluster, "new", "another")?,
-        );
-        storctl(
-            cluster,
-            &format!("volume rekey db1 --key-file {old} --new-key-file {new}"),
-        )?;
-        let key = cluster
-            .run(cluster.client().volume_details("db1"))?
-            .wrapped_key
-            .unwrap();
-        for replica in volume.get()?.replicas {
-            let meta = fs::File::open(volume.files(&replica.node)?.1)?;
-            wait::until(wait::LONG, "both superblocks have the new key", || {
-                let mut pages = [0; 8192];
-                meta.read_exact_at(&mut pages, 0)?;
-                Ok(pages
-                    .windows(key.len())
-                    .filter(|part| *part == key.as_bytes())
-                    .count()
-                    == 2)
-            })?;
-        }
+        rekey(cluster, volume)?;
         let copy = Volume::of(cluster, "copy");
         let volumes = [
-            (volume, volume.get()?.id, "another"),
+            (volume, volume.get()?.id, NEW_PASSPHRASE),
             (copy, copy.get()?.id, PASSPHRASE),
         ];
 

@@ -28,9 +28,9 @@ pub(crate) struct AdoptArgs {
     /// With --id: sector size of the volume [default: what its replicas record, or else 4096]
     #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector, requires = "id")]
     sector_size: Option<u32>,
-    /// With --id: the `wrapped_key` that an encrypted volume, or one of its backups, had in JSON output
-    /// [default: what its replicas record]
-    #[arg(long, value_name = "KEY", requires = "id")]
+    /// The `wrapped_key` that an encrypted volume, or one of its backups, had in JSON output [default: what its
+    /// replicas record]
+    #[arg(long, value_name = "KEY")]
     wrapped_key: Option<String>,
 }
 

@@ -262,6 +262,7 @@ async fn adoption_keeps_a_target_only_if_a_node_serves_it() {
             min_in_sync: 1,
             tenant: None,
             format: VolumeFormat::default(),
+            newer_key: None,
             replicas: vec![AdoptedReplica {
                 replica: ReplicaId(0),
                 node: "s1".into(),

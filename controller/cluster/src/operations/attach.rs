@@ -12,12 +12,12 @@ use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_catalogue::{Action, Kind, Outcome, Rejected, class, cluster};
-use stor_decisions::{drbd_device, recovery, status};
+use stor_decisions::{drbd_device, status};
 use stor_proto::Features;
 use stor_replication::volume_row::Rejection;
 use tokio::time::{Instant, timeout_at};
 
-use super::lookup::require_volume;
+use super::lookup::{require_unlocked, require_volume};
 use super::{
     AttachObstacle, Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences,
     plan, transport,
@@ -159,10 +159,7 @@ pub async fn draft_attach(
     spec: &AttachmentSpec,
     force: bool,
 ) -> Result<Attach> {
-    if let Some(reason) = recovery::stale_reason(row, &view.observations) {
-        let volume = row.name.clone();
-        return Err(OperationError::StaleCatalogue { volume, reason });
-    }
+    require_unlocked(row, view)?;
     let node = node::node(view.rows(), &spec.node)
         .await?
         .filter(|node| view.may_see(node.tenant.as_ref()))

@@ -4,6 +4,7 @@ use stor_catalogue::class::{self, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot;
 use stor_catalogue::volume::{self, StoredVolumeSpec, Volume};
+use stor_decisions::recovery;
 
 use super::{OperationError, Result};
 use crate::cluster::ReadView;
@@ -13,6 +14,17 @@ pub async fn require_volume(view: &mut ReadView, name: &str) -> Result<Volume> {
     let found = volume::volume_named(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(row.spec.tenant.as_ref()));
     found.ok_or_else(|| OperationError::not_found(Kind::Volume, name))
+}
+
+/// Refuses a volume whose data may be newer than the catalogue. No option overrides this.
+pub fn require_unlocked(row: &Volume, view: &ReadView) -> Result<()> {
+    match recovery::stale_reason(row, &view.observations) {
+        Some(reason) => Err(OperationError::StaleCatalogue {
+            volume: row.name.clone(),
+            reason,
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Loads the snapshot `volume@name`, or fails with a not-found error.

@@ -347,9 +347,9 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
                 awaits_data: false,
-                // An unverified row may be older than a change of the setting.
+                // An unverified row may be older than a change of the setting, or than a rekey.
                 checksums: (volume.checksums.is_some() && !volume.unverified).then(|| volume.has_checksums()),
-                format: Some(proto::DataFormat {
+                format: (!volume.unverified).then(|| proto::DataFormat {
                     sector_size: volume.format.sector_bytes(),
                     wrapped_key: volume.format.wrapped_key.clone().unwrap_or_default(),
                 }),

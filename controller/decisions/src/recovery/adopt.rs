@@ -149,6 +149,7 @@ pub fn adoption(
         replicas,
         tenant: None,
         format: VolumeFormat::default(),
+        newer_key: None,
     };
     Ok(AdoptionPlan {
         steps: steps(&candidates, best, &adoption, row),

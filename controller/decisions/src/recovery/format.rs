@@ -2,7 +2,7 @@
 
 use stor_api::name::TransportKind;
 use stor_api::objects::DEFAULT_SECTOR_SIZE;
-use stor_catalogue::volume::VolumeFormat;
+use stor_catalogue::volume::{Volume, VolumeFormat};
 
 use super::{AdoptionPlan, Findings};
 
@@ -18,6 +18,12 @@ pub enum FormatError {
     /// The records differ, as they do if a node has missed a rekey. Holds the records.
     #[error("its replicas record different formats ({0}); choose one with --sector-size and --wrapped-key")]
     Ambiguous(String),
+    /// The replicas of a known volume differ. Holds the key of each node.
+    #[error(
+        "its replicas record different wrapped keys ({0}); pass --wrapped-key with that of a node that was online \
+         for the last rekey"
+    )]
+    AmbiguousKey(String),
     /// Nothing gives the sector size of an encrypted volume.
     #[error("its replicas do not record the sector size, which decryption depends on; pass --sector-size")]
     NoSectorSize,
@@ -64,6 +70,51 @@ impl AdoptionPlan {
         };
         Ok(())
     }
+
+    /// Keeps a rekey that the row of a known volume lacks. Wrapped keys have no order, so the user chooses if the
+    /// replicas differ.
+    pub fn choose_key(
+        &mut self,
+        row: &Volume,
+        findings: &Findings<'_>,
+        requested: Option<&str>,
+    ) -> Result<(), FormatError> {
+        let Some(known) = row.format.wrapped_key.as_deref() else {
+            return Ok(());
+        };
+        let records: Vec<_> = stored_keys(row, findings).collect();
+        let key = requested
+            .or(records.first().map(|(_, key)| *key))
+            .unwrap_or(known);
+        let all = || {
+            let each = records.iter().map(|(node, key)| format!("{node}: {key}"));
+            each.collect::<Vec<_>>().join("; ")
+        };
+        if requested.is_none() && records.iter().any(|(_, other)| *other != key) {
+            return Err(FormatError::AmbiguousKey(all()));
+        }
+        if key == known {
+            return Ok(());
+        }
+        if records.iter().all(|(_, other)| *other != key) {
+            return Err(FormatError::Contradicted(all()));
+        }
+        self.steps
+            .push("replace the catalogue's wrapped key with the one that the replicas record".to_owned());
+        self.adoption.newer_key = Some(key.to_owned());
+        Ok(())
+    }
+}
+
+/// The wrapped keys that the replicas of a volume record, each with its node.
+pub(super) fn stored_keys<'a>(
+    row: &Volume,
+    findings: &Findings<'a>,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    findings.replicas(row.row.volume).iter().filter_map(|found| {
+        let key = &found.report.stored.as_ref()?.format.as_ref()?.wrapped_key;
+        (!key.is_empty()).then_some((found.node, key.as_str()))
+    })
 }
 
 fn choose<'a>(

@@ -21,6 +21,7 @@ use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
+use super::format::stored_keys;
 use crate::observed::Observations;
 
 /// A replica that a node reports.
@@ -171,6 +172,12 @@ pub fn recovery_status(volume: &Volume, findings: &Findings<'_>) -> RecoveryStat
                 one.replica, one.node
             ));
         }
+    }
+    let known_key = volume.format.wrapped_key.as_deref();
+    if let Some((node, _)) = stored_keys(volume, findings).find(|(_, key)| Some(*key) != known_key) {
+        return RecoveryStatus::Stale(format!(
+            "the replica on node {node} has another wrapped key than the catalogue, as after a rekey"
+        ));
     }
     for (node, engine) in findings.engines(row.volume) {
         if engine.epoch > row.view.epoch.0 {

@@ -11,10 +11,9 @@ use stor_catalogue::{Action, mirror};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Done;
 use stor_cluster::operations::ceiling::check_class;
-use stor_cluster::operations::lookup::{class_of, require_volume};
+use stor_cluster::operations::lookup::{class_of, require_unlocked, require_volume};
 use stor_cluster::operations::restore::{restore, volume_spec};
 use stor_cluster::operations::volume_create::first_properties;
-use stor_decisions::recovery;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -48,9 +47,7 @@ pub(super) async fn create(
     name::check(name::Kind::Volume, &spec.name).map_err(Failure::invalid)?;
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;
-    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
-        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
-    }
+    require_unlocked(&row, &view)?;
     if let Some(mirror) = mirror::of(view.rows(), row.row.volume)
         .await?
         .filter(|_| row.standby)

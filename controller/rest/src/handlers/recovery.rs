@@ -117,14 +117,14 @@ pub(super) async fn adopt(
         }
         let mut adopting = planned.map_err(|error| adoption_failure(&name, row.as_ref(), &error))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
-        if row.is_none() {
-            adopting
-                .choose_format(&findings, spec.sector_size, spec.wrapped_key.as_deref())
-                .map_err(|error| {
-                    Failure::conflict("state", format!("cannot adopt volume {name}"))
-                        .because(error.to_string())
-                })?;
-        }
+        let key = spec.wrapped_key.as_deref();
+        let chosen = match &row {
+            Some(row) => adopting.choose_key(row, &findings, key),
+            None => adopting.choose_format(&findings, spec.sector_size, key),
+        };
+        chosen.map_err(|error| {
+            Failure::conflict("state", format!("cannot adopt volume {name}")).because(error.to_string())
+        })?;
         return apply_adoption(&ctx, &name, adopting, force, options.dry_run).await;
     }
 }

@@ -11,10 +11,8 @@ use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, UndoRollBack};
 use stor_catalogue::volume::Volume;
 use stor_catalogue::{Action, pool};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::lookup::require_snapshot;
-use stor_cluster::operations::lookup::require_volume;
+use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
 use stor_cluster::operations::rollback::{adds_damage, draft, usable_sources};
-use stor_decisions::recovery;
 use stor_replication::ids::ReplicaId;
 
 use super::volumes::show_volume;
@@ -36,9 +34,7 @@ pub(super) async fn begin(
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;
     let snapshot = require_snapshot(&mut view, &volume, &name).await?;
-    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
-        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
-    }
+    require_unlocked(&row, &view)?;
     let observed = view.observations.clone();
     let sources = usable_sources(&row, &snapshot, &observed);
     if adds_damage(&row, &snapshot, &observed) {

@@ -7,8 +7,8 @@ use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::scrub::{EndScrub, StartScrub};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::require_volume;
-use stor_decisions::{checksums, recovery};
+use stor_cluster::operations::lookup::{require_unlocked, require_volume};
+use stor_decisions::checksums;
 
 use super::volumes::show_volume;
 use crate::extract::{Body, MutationOptions, Params, PathParams};
@@ -75,9 +75,7 @@ async fn begin(
     }
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &name).await?;
-    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
-        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
-    }
+    require_unlocked(&row, &view)?;
     if accepts && let Some(remedy) = checksums::outdated_engine(&row, &view.observations) {
         let title = format!("cannot accept the lost sectors of volume {name}");
         return Err(Failure::conflict("not-ready", title).remedy(remedy));

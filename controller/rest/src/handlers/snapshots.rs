@@ -15,9 +15,8 @@ use stor_catalogue::snapshot::{
 };
 use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::lookup::require_snapshot;
-use stor_cluster::operations::lookup::require_volume;
-use stor_decisions::{freeze, recovery, status};
+use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
+use stor_decisions::{freeze, status};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
@@ -112,9 +111,7 @@ pub(super) async fn create(
     let mut view = ctx.read_view().await?;
     for one in &spec.snapshots {
         let row = require_volume(&mut view, &one.volume).await?;
-        if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
-            return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
-        }
+        require_unlocked(&row, &view)?;
         if spec.freeze {
             freeze::check_support(&row, &view.observations)
                 .map_err(|reason| Failure::conflict("state", reason))?;

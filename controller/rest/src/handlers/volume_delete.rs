@@ -20,9 +20,8 @@ use stor_catalogue::volume::{
 };
 use stor_catalogue::{Action, Outcome, Rejected, replica};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::lookup::require_volume;
+use stor_cluster::operations::lookup::{require_unlocked, require_volume};
 use stor_cluster::operations::{attach, consequences, trash};
-use stor_decisions::recovery;
 use stor_decisions::status;
 use stor_replication::volume_row::Rejection;
 
@@ -156,7 +155,7 @@ pub(super) async fn remove(ctx: &Context, request: &Request) -> HandlerResult {
     let row = require_volume(&mut view, name).await?;
     let no_data = super::recovery::has_no_data(&mut view, &row).await?;
     if !no_data {
-        reject_if_catalogue_stale(&row, &view)?;
+        require_unlocked(&row, &view)?;
     }
     let (action, steps) =
         if let Some(action) = draft_trash(&mut view, &row, request).await?.filter(|_| !no_data) {
@@ -227,7 +226,7 @@ pub(super) async fn retire(
     let row = require_volume(&mut view, &name).await?;
     let no_data = super::recovery::has_no_data(&mut view, &row).await?;
     if !no_data {
-        reject_if_catalogue_stale(&row, &view)?;
+        require_unlocked(&row, &view)?;
     }
     let trash = trash::draft_deletion(&mut view, &row, expect, WithSnapshots::Keep).await?;
     drop(view);
@@ -251,7 +250,7 @@ async fn force_delete(ctx: &Context, request: &Request) -> HandlerResult {
     for _ in 0..MAX_ATTEMPTS {
         let mut view = ctx.read_view().await?;
         let row = require_volume(&mut view, name).await?;
-        reject_if_catalogue_stale(&row, &view)?;
+        require_unlocked(&row, &view)?;
         // Do not advise a detach if the deletion would be rejected anyway.
         if !row.protected && row.target.is_none() {
             reject_if_attached(&row, &view)?;
@@ -325,14 +324,6 @@ async fn left_behind(ctx: &Context, row: &Volume) -> HandlerResult {
             .collect(),
     };
     Ok(Json(deletion).into_response())
-}
-
-/// Rejects the deletion, even with force, of a volume whose data may be newer than the catalogue.
-fn reject_if_catalogue_stale(row: &Volume, view: &ReadView) -> Result<(), Failure> {
-    match recovery::stale_reason(row, &view.observations) {
-        Some(reason) => Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}."))),
-        None => Ok(()),
-    }
 }
 
 /// Rejects a forced delete of a volume that is attached on an online node. Force only overrides offline

@@ -7,6 +7,7 @@ use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::volume::RekeyVolume;
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::lookup::{require_unlocked, require_volume};
 use stor_cluster::operations::volume_format::check_wrapped_key;
 
 use super::volumes::show_volume;
@@ -26,6 +27,11 @@ pub(super) async fn rekey(
 ) -> HandlerResult {
     check_wrapped_key(&request.old_wrapped_key)?;
     check_wrapped_key(&request.new_wrapped_key)?;
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    // The replicas would not record the new key, and the adoption would replace it with theirs.
+    require_unlocked(&row, &view)?;
+    drop(view);
     let action = Action::RekeyVolume(RekeyVolume {
         name: name.clone(),
         old: request.old_wrapped_key,

@@ -297,10 +297,10 @@ pub struct AdoptionRequest {
     /// Tenant for a volume that is not in the catalogue. Default: no tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Sector size of a volume that is not in the catalogue. Replicas do not record it. Default: 4096.
+    /// Sector size of a volume that is not in the catalogue. Default: what its replicas record, or else 4096.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
-    /// Wrapped key of an encrypted volume that is not in the catalogue. Replicas do not record it.
+    /// Wrapped key of an encrypted volume. Default: what its replicas record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
 }

@@ -6,6 +6,7 @@ use stor_replication::volume_row::EjectReason;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
+use crate::feature_version::{ADOPTED_KEYS, when};
 use crate::objects::attachment::{DELETE_ATTACHMENT, Purpose};
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::pool;
@@ -52,6 +53,18 @@ pub struct Adoption {
     /// The format of a volume that the catalogue does not know.
     #[serde(default, skip_serializing_if = "VolumeFormat::is_default")]
     pub format: VolumeFormat,
+    /// Replaces the wrapped key of a known volume that was rekeyed after the backup of the catalogue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_key: Option<String>,
+}
+
+impl Adoption {
+    /// The feature version from which every controller applies all fields.
+    pub(crate) fn required_version(&self) -> u32 {
+        self.format
+            .required_version()
+            .max(when(self.newer_key.is_some(), ADOPTED_KEYS))
+    }
 }
 
 /// One replica of an [`Adoption`].
@@ -91,7 +104,7 @@ impl Apply<'_> {
     pub(crate) async fn adopt_volume(&mut self, adoption: &Adoption) -> ApplyResult {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = volume::volume(self.conn, adoption.volume).await?;
-        self.require_feature_version(adoption.format.required_version(), &object)?;
+        self.require_feature_version(adoption.required_version(), &object)?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -100,6 +113,9 @@ impl Apply<'_> {
         if before.is_none() {
             self.insert_adopted(adoption).await?;
             self.set_format(adoption.volume, &adoption.format).await?;
+        }
+        if let (Some(volume), Some(key)) = (&before, &adoption.newer_key) {
+            self.set_wrapped_key(volume, key).await?;
         }
         if before
             .as_ref()

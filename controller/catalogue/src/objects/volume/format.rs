@@ -23,6 +23,14 @@ impl Apply<'_> {
             .await
     }
 
+    pub(crate) async fn set_wrapped_key(&mut self, volume: &Volume, key: &str) -> ApplyResult<()> {
+        let format = VolumeFormat {
+            wrapped_key: Some(key.to_owned()),
+            ..volume.format.clone()
+        };
+        self.set_format(volume.row.volume, &format).await
+    }
+
     pub(crate) async fn rekey_volume(&mut self, name: &str, old: &str, new: &str) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, None).await?;
         self.require_feature_version(VOLUME_FORMATS, &object)?;
@@ -38,11 +46,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let format = VolumeFormat {
-            wrapped_key: Some(new.to_owned()),
-            ..volume.format.clone()
-        };
-        self.set_format(volume.row.volume, &format).await?;
+        self.set_wrapped_key(&volume, new).await?;
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;
         }

@@ -11,14 +11,14 @@ use std::time::Instant;
 
 use stor_catalogue::attachment::{Attachment, Purpose};
 use stor_catalogue::replica::ReplicaLocation;
-use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
+use stor_proto::satellite::{DataFormat, EngineStatus, ReplicaStatus, Status, Stored};
 use stor_replication::ids::{Lineage, Milestone};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
 use super::*;
 use crate::observed::NodeReport;
-use crate::recovery::{AdoptError, AdoptionPlan, adoption};
+use crate::recovery::{AdoptError, AdoptionPlan, FormatError, adoption};
 
 const TIMELINE: &str = "h1";
 const ID: VolumeId = VolumeId(Uuid::from_u128(1));
@@ -392,5 +392,42 @@ fn unreadable_unknown_replica_is_reported_as_risk() {
     assert_eq!(
         world.adopt(None).unwrap().risks,
         ["replica 1 on node s2 cannot be read"]
+    );
+}
+
+#[test]
+fn rekey_after_the_backup_locks_the_volume_and_is_adopted() {
+    let mut row = volume();
+    row.format.wrapped_key = Some("old".into());
+    let decide = |keys: [&str; 2], requested: Option<&str>| {
+        let [one, two] = [0, 1].map(|number| {
+            let mut report = replica(number, view(5, 3), 5, &[0, 1]);
+            report.stored.as_mut().unwrap().format = Some(DataFormat {
+                sector_size: 4096,
+                wrapped_key: keys[number as usize].into(),
+            });
+            Some(vec![report])
+        });
+        let world = world([one, two, Some(Vec::new())]);
+        let (nodes, observed) = (World::nodes(), world.observations());
+        let findings = Findings::of(&nodes, &observed, TIMELINE);
+        let is_locked = recovery_status(&row, &findings) != RecoveryStatus::Verified;
+        assert_eq!(is_locked, keys != ["old"; 2]);
+        let mut plan = world.adopt(Some(&row)).unwrap();
+        plan.choose_key(&row, &findings, requested)
+            .map(|()| plan.adoption.newer_key)
+    };
+    assert_eq!(decide(["old", "old"], None), Ok(None));
+    assert_eq!(decide(["new", "new"], None), Ok(Some("new".into())));
+    assert_eq!(decide(["new", "new"], Some("old")), Ok(None));
+    assert_eq!(decide(["old", "new"], Some("new")), Ok(Some("new".into())));
+    let both = || "s1: old; s2: new".to_owned();
+    assert_eq!(
+        decide(["old", "new"], None),
+        Err(FormatError::AmbiguousKey(both()))
+    );
+    assert_eq!(
+        decide(["old", "new"], Some("third")),
+        Err(FormatError::Contradicted(both()))
     );
 }
