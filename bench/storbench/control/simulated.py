@@ -20,6 +20,8 @@ from ..cluster import CONTROLLERS, Cluster
 from . import calls, catalogue
 
 POOL = "simulated"
+# In seconds. Longer than the pause before a new leader begins to load.
+LOAD_WINDOW = 20
 SAMPLES = 9
 # A status request costs the leader CPU time, so faster polling would delay what it waits for.
 POLL_INTERVAL = 0.25
@@ -157,11 +159,13 @@ def measure(args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
         if started is None:
             return figures
 
-        process.note(f"idling for {args.idle} s")
-        # The last reports may still be on their way.
-        time.sleep(5)
         lost = log.read_text().count("session lost")
         pids = calls.roles(stor)
+        # A new leader loads the desired state of one node after another, which keeps a core busy.
+        figures[f"then: s until {LOAD_WINDOW} s below one core"] = process.time_until(
+            "the leader's start", lambda: calls.idle_cores(pids, LOAD_WINDOW)["leader"] < 1, args.timeout, 0
+        )
+        process.note(f"idling for {args.idle} s")
         cores = calls.idle_cores(pids | {"simulator": [simulator_pid]}, args.idle)
         figures |= {f"idle cores, {role}": cores[role] for role in ("leader", "followers", "simulator")}
         figures["leader MiB, idle"] = process.resident_mib(pids["leader"][0])

@@ -28,7 +28,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def measure(_args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
     stor.create("written", SIZE)
     # The processes change, so their CPU time cannot be measured.
-    target = replace(stor.attach("written"), servers=[])
+    target = replace(stor.attach("written"), servers=[], engines=[])
     fio.fill(target, SIZE)
     stor.stop_daemon(CLIENT)
     stor.env["STOR_TEST_BUILD_ID"] = "next"
