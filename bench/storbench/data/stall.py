@@ -6,10 +6,12 @@ both is suspended with SIGSTOP. A stall cannot be longer than the suspension.
 
 import argparse
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 from .. import fio, options, scenario
 from ..cluster import Cluster
+from ..control import calls
 from ..options import MIB
 
 SIZE = 64 * MIB
@@ -18,6 +20,7 @@ SIZE = 64 * MIB
 def add_options(parser: argparse.ArgumentParser) -> None:
     scenario.add_options(parser)
     parser.add_argument("--seconds", type=options.count, default=8, help="of the suspension (default: 8)")
+    parser.add_argument("--leader", action="store_true", help="suspend the leader with the node")
 
 
 def measure(args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
@@ -33,8 +36,9 @@ def measure(args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
         fio.start(targets[1], fio.timed("randread", 4, 1, SIZE, runtime)) as reads,
     ):
         time.sleep(2)
+        leader = stor.frozen(calls.leader(stor)) if args.leader else nullcontext()
         # Two pairs of three nodes always have one in common.
-        with stor.frozen(min(nodes[0] & nodes[1])):
+        with leader, stor.frozen(min(nodes[0] & nodes[1])):
             time.sleep(args.seconds)
         return {"longest write, s": writes.stop().max_us / 1e6, "longest read, s": reads.stop().max_us / 1e6}
 
