@@ -116,6 +116,8 @@ struct Proposal {
     /// The replica to be added. Its acknowledgement is required until the outcome is known (R3).
     adding: Option<ReplicaId>,
     removing: Option<PendingRemoval>,
+    /// The replicas that the catalogue may have removed already. A withdrawal inherits them, because it may be late.
+    maybe_removed: Vec<ReplicaId>,
 }
 
 /// A proposed removal of in-sync replicas.

@@ -253,3 +253,31 @@ fn in_sync_replicas_adopt_higher_milestone_of_rejoining_replica() {
     assert!(rig.milestones[&A] >= Milestone(50), "A would appear rolled back");
     assert_eq!(rig.engine.replica_faults(rig.now), []);
 }
+
+//= docs/dev/replication.md#R11
+#[test]
+fn replica_that_may_have_been_removed_is_not_read_until_the_outcome() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    let mut next_io = 1..;
+    let mut source = |rig: &mut Rig| {
+        rig.read(next_io.next().unwrap(), block(0));
+        rig.waiting(Kind::Read)
+    };
+    assert_eq!(source(&mut rig), [A]);
+    rig.run(10);
+    rig.take_offline(A);
+    rig.run(700);
+    assert_eq!(rig.proposed.len(), 1);
+    rig.bring_online(A);
+    rig.run(500);
+    assert_eq!(source(&mut rig), [B]);
+    rig.run(2000);
+    assert_eq!(rig.proposed.len(), 2, "the removal is withdrawn");
+    assert_eq!(source(&mut rig), [B]);
+
+    // The withdrawal reaches the catalogue first.
+    rig.proposed.remove(0);
+    rig.decide();
+    rig.run(100);
+    assert_eq!(source(&mut rig), [A]);
+}
