@@ -30,10 +30,15 @@ const MIN_ROUNDS: usize = 8;
 type Sample = BTreeMap<String, [u64; 4]>;
 
 pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow::Result<()> {
-    let created = world
-        .site
-        .storctl(&format!("volume create {STEADY_VOLUME} 8Mi"))?;
-    ensure!(created.outcome == Outcome::Done, "{}", created.stderr);
+    // The first `wait` makes the controller build its OpenAPI document, which grows the heap by 10 MiB, once. A run may
+    // draw that command at any time.
+    for command in [
+        format!("volume create {STEADY_VOLUME} 8Mi"),
+        format!("wait volume {STEADY_VOLUME} --for state=healthy"),
+    ] {
+        let answer = world.site.storctl(&command)?;
+        ensure!(answer.outcome == Outcome::Done, "{}", answer.stderr);
+    }
     let medium = Volume::of(&world.site.cluster, STEADY_VOLUME).attach_socket()?;
     let writer = Writer::start(&medium, OnLoss::Fail)?;
     writer.slow_down(200);
