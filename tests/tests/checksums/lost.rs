@@ -1,6 +1,6 @@
 //! Sectors that are damaged on every replica.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 
@@ -35,6 +35,15 @@ fn lose_rebuild_and_accept(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<
 
     storctl(cluster, "volume clone db1 db2", 0)?;
     wait_reported(cluster, "VOLUME_DAMAGED", "volume/db2", true)?;
+    let reports = || {
+        let checks = cluster.status()?.context("no status")?.checks;
+        anyhow::Ok(checks.iter().filter(|one| one.code == "VOLUME_DAMAGED").count())
+    };
+    storctl(cluster, "volume set db2 --property stor/keep-deleted=1d", 0)?;
+    storctl(cluster, "volume delete db2 --yes", 0)?;
+    ensure!(reports()? == 1, "the volume in the trash raises an error");
+    storctl(cluster, "volume undelete db2", 0)?;
+    ensure!(reports()? == 2, "the undeleted volume raises no error");
 
     volume.detach(CLIENT)?;
     storctl(cluster, "pool set sp01 --node s3 --tag for-db1", 0)?;

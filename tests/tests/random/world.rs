@@ -377,9 +377,9 @@ impl World {
             if status.is_none_or(|status| status.health != Health::Ok) || !self.observe()? {
                 return Ok(Ok(()));
             }
-            for volume in self.view.volumes.iter().map(|one| &one.volume) {
+            for (volume, is_deleted) in self.view.volumes.iter().map(|one| (&one.volume, one.retired)) {
                 let newest = self.view.backups_of(&volume.name).next();
-                if self.model.get(&volume.id).has_met_loss() {
+                if !is_deleted && self.model.get(&volume.id).has_met_loss() {
                     return Ok(Err(format!("{} has lost a block", volume.name)));
                 } else if let Some(backup) =
                     newest.filter(|one| self.damaged_packs.get(&one.volume_id) == Some(&true))

@@ -86,7 +86,9 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
 }
 
 pub(super) fn volume_checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
-    let lost = rows.iter().filter_map(|volume| lost_sectors(volume, observed));
+    // Nobody can read or overwrite the sectors of a deleted volume. Its snapshots have their own check.
+    let usable = rows.iter().filter(|volume| !volume.deletion_deferred);
+    let lost = usable.filter_map(|volume| lost_sectors(volume, observed));
     lost.chain(rows.iter().filter_map(inherited_mismatch)).collect()
 }
 
