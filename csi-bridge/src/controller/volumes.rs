@@ -129,7 +129,7 @@ impl Controller {
         let undone = async {
             let volume = self.client().volume(name).await;
             self.delete_locked(name).await?;
-            // Nobody has used it, and every retry would add another to the trash.
+            // It was never used, and every retry would add another to the trash.
             match volume {
                 Ok(volume) => {
                     ignore_not_found(self.client().send(calls::purge_volume(&volume.id, false)).await)

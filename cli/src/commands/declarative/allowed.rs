@@ -10,7 +10,7 @@ pub(super) struct Allowed {
     /// release 0.3.0 accepted]
     #[arg(long, value_name = "CONSEQUENCE", value_delimiter = ',', value_parser = words())]
     pub(super) allow: Vec<String>,
-    /// Nobody is there to decide, and nobody has decided with the flag. This may be a script for an earlier release, so
+    /// There is no terminal to ask at, and the flag is not given. This may be a script for an earlier release, so
     /// the controller's consequences are only warnings.
     #[arg(skip)]
     pub(super) is_lenient: bool,
