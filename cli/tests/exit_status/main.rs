@@ -11,6 +11,7 @@ mod confirmation;
 mod output;
 mod protection;
 mod scripts;
+mod scrubs;
 mod statuses;
 
 use std::collections::BTreeMap;

@@ -8,12 +8,17 @@ use stor_tests::cluster::{CLIENT, Cluster, POOL};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{BOTH, SIZE, SLOTS, flip, storctl, wait_clean, wait_reported, with_damage};
+use super::{BOTH, SIZE, SLOTS, flip, storctl, wait_clean, wait_reported, with_damage, write};
 use crate::backups::{check_replicas, digest, fill};
 
 fn nodes(cluster: &Cluster, volume: &str) -> anyhow::Result<Vec<String>> {
     let replicas = Volume::of(cluster, volume).get()?.replicas;
     Ok(replicas.into_iter().map(|replica| replica.node).collect())
+}
+
+fn damaged_replicas(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
+    let volume = cluster.run(cluster.client().volume_details("db1"))?;
+    Ok(volume.checksums.damaged_replicas)
 }
 
 #[test]
@@ -58,9 +63,49 @@ fn the_node_of_the_only_good_replica_may_not_stop() -> anyhow::Result<()> {
         storctl(cluster, "volume scrub db1 --check --wait", 1)?;
         let (status, stdout, stderr) = cluster.storctl(&["node", "ok-to-stop", "s1"])?;
         ensure!(status != 0 && (stdout + &stderr).contains("replica on node s2 is damaged"));
+        ensure!(damaged_replicas(cluster)? == ["s2"]);
         storctl(cluster, "node ok-to-stop s2", 0)?;
         storctl(cluster, "volume scrub db1 --wait", 1)?;
         storctl(cluster, "node ok-to-stop s1", 0).map(drop)
+    })
+}
+
+#[test]
+fn a_replica_is_repaired_after_more_damage_than_it_can_track() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::create(cluster, "db1", 16 * SIZE, &BOTH)?;
+        fill(volume, 65, 1)?;
+        wait_clean(volume)?;
+        write(&volume.files("s2")?.0, 0, &vec![1; 65 << 20])?;
+        let scrub = "volume scrub db1 --rate 1Gi --wait --timeout 5m";
+        storctl(cluster, &format!("{scrub} --check"), 1)?;
+        storctl(cluster, scrub, 1)?;
+        storctl(cluster, scrub, 0)?;
+        cluster.wait_check("POOL_CHECKSUM_ERRORS")?;
+        let refusal = storctl(cluster, "node ok-to-stop s1", 4)?;
+        ensure!(refusal.contains("may be failing"), "{refusal}");
+        Ok(())
+    })
+}
+
+#[test]
+fn damage_is_forgotten_with_the_checksums() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
+        volume.fill_and_detach(SLOTS)?;
+        wait_clean(volume)?;
+        flip(&volume.files("s1")?.0, 2)?;
+        storctl(cluster, "volume scrub db1 --wait", 1)?;
+        storctl(cluster, "volume set db1 --checksums off --force --yes", 0)?;
+        let medium = volume.attach_socket()?;
+        wait::until(wait::LONG, "the sector can be read", || {
+            Ok(medium.open()?.read(2 * 4096, &mut [0; 4096]).is_ok())
+        })?;
+        storctl(cluster, "volume set db1 --checksums on --wait", 0)?;
+        storctl(cluster, "volume scrub db1 --wait", 0)?;
+        // This needs force unless the replica is good.
+        storctl(cluster, "volume set db1 --checksums off --yes", 0)?;
+        volume.detach(CLIENT)
     })
 }
 

@@ -12,8 +12,8 @@ use crate::error::Failure;
 use crate::parse;
 use crate::wait::{self, PollResult};
 
-/// How long `--wait` waits for the repair of damaged snapshots without any progress.
-const SNAPSHOT_REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long `--wait` waits without any progress for damage to disappear after the scrub.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Arguments of `volume scrub`.
 #[derive(Debug, clap::Args)]
@@ -102,7 +102,7 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
 /// The exit status of a complete scrub. It does not depend on checksums: damage that neither a majority nor the
 /// operator has decided is a failure, even if it is repaired.
 fn verdict(name: &str, scrub: &Scrub, checksums: &ChecksumStatus) -> Result<(), Failure> {
-    let (title, help) = if scrub.remaining > 0 && !checksums.lost_offsets.is_empty() {
+    let (title, help) = if !checksums.lost_offsets.is_empty() {
         (
             format!("volume {name} has sectors that are damaged on every replica"),
             format!("run `storctl volume describe {name}` to see where, and what to do"),
@@ -121,6 +121,11 @@ fn verdict(name: &str, scrub: &Scrub, checksums: &ChecksumStatus) -> Result<(), 
                 format_extents(scrub.remaining)
             ),
             format!("run `storctl event list` to see where; {remedy}"),
+        )
+    } else if let Some(node) = checksums.damaged_replicas.first() {
+        (
+            format!("the replica of volume {name} on node {node} is still damaged"),
+            format!("scrub again, or move it: `storctl replica move {name} --from {node}`"),
         )
     } else if let Some(first) = checksums.damaged_snapshots.first() {
         (
@@ -212,6 +217,13 @@ fn findings(scrub: &Scrub, checksums: ChecksumState) -> String {
     text
 }
 
+/// Whether listed damage is about to disappear. Snapshots are repaired on their own, and the nodes report a scrub's
+/// repairs later than its end. Until then, the controller refuses what needs a good replica.
+fn awaits_repair(scrub: &Scrub, checksums: &ChecksumStatus) -> bool {
+    let is_damaged = !checksums.damaged_replicas.is_empty() || !checksums.lost_offsets.is_empty();
+    !checksums.damaged_snapshots.is_empty() || is_damaged && scrub.remaining == 0
+}
+
 async fn poll_scrub(
     client: &Client,
     name: &str,
@@ -223,14 +235,14 @@ async fn poll_scrub(
     if last_change.0 != *checksums {
         *last_change = (checksums.clone(), Instant::now());
     }
-    let is_repairing =
-        !checksums.damaged_snapshots.is_empty() && last_change.1.elapsed() < SNAPSHOT_REPAIR_TIMEOUT;
+    let is_patient = last_change.1.elapsed() < REPAIR_TIMEOUT;
     Ok(match volume.scrub.as_ref().filter(|scrub| scrub.run == run) {
         Some(scrub) if scrub.state == ScrubState::Running => {
             PollResult::Pending(summary(scrub, checksums), Some(scrub.percent))
         }
         Some(scrub)
-            if scrub.state == ScrubState::Complete && (checksums.snapshots_pending > 0 || is_repairing) =>
+            if scrub.state == ScrubState::Complete
+                && (checksums.snapshots_pending > 0 || is_patient && awaits_repair(scrub, checksums)) =>
         {
             PollResult::Pending(summary(scrub, checksums), None)
         }

@@ -13,7 +13,7 @@ use super::volume::percent;
 use crate::checksums::{confirmation_obstacle, damage, of_replica, phase, serving_engine};
 use crate::observed::Observations;
 use crate::verdict::snapshot::judge;
-use crate::verdict::{Defect, Verdict, is_failing};
+use crate::verdict::{Defect, Verdict, is_failing, needs_repair};
 
 pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus {
     let mut status = ChecksumStatus::default();
@@ -37,6 +37,13 @@ pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus
         status.reason = wait_reason(volume, is_converting, observed);
     }
     status.lost_offsets = damage(volume, observed).lost.into_keys().collect();
+    let damaged = volume
+        .row
+        .in_sync()
+        .filter(|id| needs_repair(volume, *id, observed));
+    status.damaged_replicas = damaged
+        .filter_map(|id| Some(volume.row.replicas.get(&id)?.node.clone()))
+        .collect();
     if let Some(scrub) = &volume.scrub {
         (status.repaired_from_last_copy, status.snapshots_repaired) =
             (scrub.last_copy, scrub.repaired_snapshots);
@@ -86,7 +93,7 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
 }
 
 pub(super) fn volume_checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
-    // Nobody can read or overwrite the sectors of a deleted volume. Its snapshots have their own check.
+    // The sectors of a deleted volume cannot be read or overwritten. Its snapshots have their own check.
     let usable = rows.iter().filter(|volume| !volume.deletion_deferred);
     let lost = usable.filter_map(|volume| lost_sectors(volume, observed));
     lost.chain(rows.iter().filter_map(inherited_mismatch)).collect()

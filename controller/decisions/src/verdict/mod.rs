@@ -129,10 +129,14 @@ pub fn of_replica(volume: &Volume, id: ReplicaId, observed: &Observations) -> Ve
     }
 }
 
+/// Whether a replica has damaged sectors other than those that all replicas have lost.
+pub fn needs_repair(volume: &Volume, id: ReplicaId, observed: &Observations) -> bool {
+    of_replica(volume, id, observed) == Verdict::Damaged(Defect::Sectors)
+}
+
 /// Whether a volume has lost sectors, or may have because all of its replicas are damaged.
 pub fn lacks_sectors(volume: &Volume, observed: &Observations) -> bool {
-    let is_damaged = |id| of_replica(volume, id, observed) == Verdict::Damaged(Defect::Sectors);
-    lost(volume, observed) > 0 || volume.row.in_sync().all(is_damaged)
+    lost(volume, observed) > 0 || volume.row.in_sync().all(|id| needs_repair(volume, id, observed))
 }
 
 fn of_disk(volume: &Volume, id: ReplicaId) -> Verdict {

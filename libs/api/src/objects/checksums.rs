@@ -90,6 +90,9 @@ pub struct ChecksumStatus {
     pub reason: String,
     /// The offsets of up to 256 sectors of 4096 bytes that are damaged on every replica. Reading them fails.
     pub lost_offsets: Vec<u64>,
+    /// The nodes whose in-sync replica has unrepaired damage, other than the lost sectors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_replicas: Vec<String>,
     /// Number of extents that the latest scrub repaired from their only good copy.
     pub repaired_from_last_copy: u32,
     /// Number of snapshot replicas that remain to be verified.

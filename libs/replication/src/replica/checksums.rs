@@ -27,6 +27,8 @@ pub struct ChecksumStatus {
     pub errors: u64,
     /// The number of those sectors that were rewritten.
     pub repaired: u64,
+    /// The sectors that are known to be damaged now. This has a limit, and turning checksums off resets it.
+    pub unrepaired: u64,
     /// The offset of the latest error.
     pub last_error_offset: u64,
     /// Table pages that were unreadable or damaged. A power failure can cause this.
@@ -90,11 +92,12 @@ impl<P: Payload> Replica<P> {
         ChecksumStatus {
             mode: self.superblock.checksums,
             unconfirmed_bytes: (regions * REGION).min(self.superblock.size),
+            unrepaired: self.checksums.damaged.len() as u64,
             ..self.checksums.totals
         }
     }
 
-    /// Returns the numbers of the sectors that count in [`ChecksumStatus::errors`] and are not rewritten yet.
+    /// Returns the numbers of the sectors that count in [`ChecksumStatus::unrepaired`].
     pub fn damaged_sectors(&self) -> &BTreeSet<u64> {
         &self.checksums.damaged
     }
@@ -198,6 +201,7 @@ impl<P: Payload> Replica<P> {
             (false, Mode::Converting | Mode::On, _) => Mode::Off,
             (false, Mode::Off, true) if self.maps.is_superblock_stored() => {
                 state.retired = state.table.take();
+                state.damaged.clear();
                 self.superblock.damaged = SectorRuns::default();
                 self.maps.end_table_maps();
                 return self.resume_waiting(now, out);

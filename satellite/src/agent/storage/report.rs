@@ -210,7 +210,7 @@ impl Storage {
                 mode: checksum_mode(checksums.mode).into(),
                 unconfirmed_bytes: checksums.unconfirmed_bytes,
                 errors: checksums.errors,
-                repaired: checksums.repaired,
+                repaired: checksums.errors - checksums.unrepaired,
                 last_error_offset: checksums.last_error_offset,
             });
             status.set_engine_activity(engine_activity(report.engine_activity));
