@@ -319,8 +319,10 @@ impl Network {
     /// Connects a machine to the bridge through a second bridge, two taps and a filter process between them.
     fn insert_wirefilter(&self, machine: &str) -> anyhow::Result<()> {
         let switch = self.name("switch");
+        // This bridge must learn no addresses. A broadcast that the machine sends before its port has moved
+        // arrives from the filter's side. The bridge would then drop all frames to it until it sends again.
         ip(&format!(
-            "-n {switch} link add b-{machine} up type bridge forward_delay 0"
+            "-n {switch} link add b-{machine} up type bridge forward_delay 0 ageing_time 0"
         ))?;
         for (tap, bridge) in [("in", "br0"), ("out", &format!("b-{machine}"))] {
             ip(&format!("-n {switch} tuntap add {tap}-{machine} mode tap"))?;
