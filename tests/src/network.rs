@@ -330,14 +330,15 @@ impl Network {
                 "-n {switch} link set {tap}-{machine} master {bridge} up"
             ))?;
         }
-        let filter = format!(
-            "dpipe vde_plug tap://in-{machine} = wirefilter -N -d LR10+5 -l LR1 = vde_plug tap://out-{machine} \
-             </dev/null >/dev/null 2>&1 &"
-        );
-        let started = Command::new("ip")
-            .args(["netns", "exec", &switch, "sh", "-c", &filter])
-            .status()?;
-        ensure!(started.success(), "cannot start wirefilter: {started}");
+        // wirefilter must open the taps itself. On pipes, its two directions share one buffer for partial frames,
+        // and a corrupted length blocks the link for seconds. `-v` splits its value at the first colon, so the
+        // first address comes from a file.
+        let mut first = tempfile::NamedTempFile::new()?;
+        writeln!(first, "tap://in-{machine}")?;
+        ip(&format!(
+            "netns exec {switch} wirefilter --daemon -N -d LR10+5 -l LR1 -v {}:tap://out-{machine}",
+            first.path().display()
+        ))?;
         crate::wait::until(crate::wait::LONG, "wirefilter has opened its taps", || {
             let links = ip_output(&format!("-n {switch} -oneline link show"))?;
             let is_open = |tap: &str| {
