@@ -331,9 +331,9 @@ impl Network {
             ))?;
         }
         // wirefilter must open the taps itself. On pipes, its two directions share one buffer for partial frames,
-        // and a corrupted length blocks the link for seconds. `-v` splits its value at the first colon, so the
-        // first address comes from a file.
-        let mut first = tempfile::NamedTempFile::new()?;
+        // which corrupts their lengths. `-v` splits its value at the first colon, so the first address comes from
+        // a file. Its path must have no colon or space, which `TMPDIR` might have.
+        let mut first = tempfile::NamedTempFile::new_in("/run")?;
         writeln!(first, "tap://in-{machine}")?;
         ip(&format!(
             "netns exec {switch} wirefilter --daemon -N -d LR10+5 -l LR1 -v {}:tap://out-{machine}",
