@@ -1,7 +1,7 @@
 //! What the success or the failure of a `storctl` command implies.
 
 use anyhow::ensure;
-use stor_api::objects::{ChecksumState, ReplicaState, ScrubState, VolumeDetails, VolumeState};
+use stor_api::objects::{ChecksumState, ReplicaState, Schedule, ScrubState, VolumeDetails, VolumeState};
 
 use super::io::SECTOR;
 use super::model::{Content, Damage};
@@ -39,13 +39,25 @@ impl World {
         let has_reason = self.is_degraded
             || self.is_busy
             || !self.damaged_packs.is_empty()
-            || !self.model.contents.values().all(Content::is_owed);
+            || !self.model.contents.values().all(Content::is_owed)
+            || self.runs_for_deleted_volume(words)?;
         ensure!(
             has_reason,
             "{LOST}: it failed, although each block has a good copy: {}",
             answer.stderr
         );
         Ok(())
+    }
+
+    /// Whether a command runs a schedule whose target is kept only for its snapshots. The run reports that volume.
+    fn runs_for_deleted_volume(&self, words: &[&str]) -> anyhow::Result<bool> {
+        let ["schedule", "run", name, ..] = words else {
+            return Ok(false);
+        };
+        let schedules: Vec<Schedule> = self.site.get("schedule list")?.unwrap_or_default();
+        let schedule = schedules.iter().find(|one| one.name == *name);
+        let target = schedule.and_then(|one| self.view.volume(one.target.volume.as_ref()?));
+        Ok(target.is_some_and(|one| one.retired))
     }
 
     /// Checks what status 0 promises.
