@@ -40,7 +40,7 @@ impl World {
             || self.is_busy
             || !self.damaged_packs.is_empty()
             || !self.model.contents.values().all(Content::is_owed)
-            || self.runs_for_deleted_volume(words)?;
+            || self.reports_deleted_volume(words, answer)?;
         ensure!(
             has_reason,
             "{LOST}: it failed, although each block has a good copy: {}",
@@ -49,15 +49,17 @@ impl World {
         Ok(())
     }
 
-    /// Whether a command runs a schedule whose target is kept only for its snapshots. The run reports that volume.
-    fn runs_for_deleted_volume(&self, words: &[&str]) -> anyhow::Result<bool> {
+    /// Whether a schedule's run failed for its target, which is kept only for its snapshots.
+    fn reports_deleted_volume(&self, words: &[&str], answer: &Answer) -> anyhow::Result<bool> {
         let ["schedule", "run", name, ..] = words else {
             return Ok(false);
         };
         let schedules: Vec<Schedule> = self.site.get("schedule list")?.unwrap_or_default();
         let schedule = schedules.iter().find(|one| one.name == *name);
         let target = schedule.and_then(|one| self.view.volume(one.target.volume.as_ref()?));
-        Ok(target.is_some_and(|one| one.retired))
+        Ok(target.is_some_and(|one| {
+            one.retired && answer.stderr.contains(&format!("volume {} is ", one.volume.name))
+        }))
     }
 
     /// Checks what status 0 promises.
