@@ -24,6 +24,8 @@ pub struct DesiredSnapshotReplica {
     pub verify: Option<proto::SnapshotVerification>,
     /// The other snapshot replicas, for a verification and for repairs.
     pub repair: Option<RebuildSpec>,
+    /// Whether the catalogue lists the snapshot replica as damaged.
+    pub is_damage_recorded: bool,
 }
 
 /// What a node needs to read the other replicas of a snapshot.
@@ -88,6 +90,7 @@ pub(super) fn decode(
         checksums: from.checksums,
         verify: from.verify,
         repair: from.repair.map(decode_rebuild).transpose()?,
+        is_damage_recorded: from.damage_recorded,
     };
     Ok((key, snapshot_replica))
 }

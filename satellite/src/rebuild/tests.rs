@@ -99,6 +99,7 @@ impl SourceNode {
             checksums: true,
             verify: None,
             repair: None,
+            is_damage_recorded: false,
             rebuild: Some(RebuildSpec {
                 size: SIZE as u64,
                 sources: vec![ProtoSource {
@@ -273,6 +274,7 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
             checksums: false,
             verify: None,
             repair: None,
+            is_damage_recorded: false,
         };
         (key(snapshot, 1), kept)
     };

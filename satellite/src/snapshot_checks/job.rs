@@ -12,6 +12,7 @@ use stor_proto::satellite::SnapshotVerification;
 use stor_replication::checksum::Verdict;
 use stor_replication::metadata_format::PAGE;
 use stor_replication::range::{ByteRange, REGION, SECTOR};
+use stor_satellite_control::failpoint;
 use stor_satellite_storage::pool::checked::Sectors;
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
@@ -20,8 +21,16 @@ use stor_satellite_storage::pool::store::ReplicaStore;
 use crate::desired::snapshots::DesiredSnapshotReplica;
 use crate::snapshot_reader::{Content, Gap, Others, SnapshotReader};
 
-/// Time for the leader to record damage before it is repaired. Otherwise only the pool's counters would show it.
-const REPAIR_DELAY: Duration = Duration::from_secs(3);
+/// How long a repair waits for the leader to record the damage. A busy leader looks for damage only every 10 s.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What the agent tells a running check.
+#[derive(Debug, Default)]
+pub(super) struct Signals {
+    pub(super) stop: AtomicBool,
+    pub(super) is_damage_recorded: AtomicBool,
+}
 
 pub(super) struct Job {
     store: ReplicaStore,
@@ -30,7 +39,7 @@ pub(super) struct Job {
     /// Whether the replica should have a table, and there are others to fill it from.
     wants_table: bool,
     reader: SnapshotReader,
-    stop: Arc<AtomicBool>,
+    signals: Arc<Signals>,
     has_waited: bool,
 }
 
@@ -40,7 +49,7 @@ impl Job {
         key: SnapshotReplicaKey,
         wanted: &DesiredSnapshotReplica,
         others: Others,
-        stop: Arc<AtomicBool>,
+        signals: Arc<Signals>,
     ) -> Self {
         let has_others = wanted
             .repair
@@ -52,7 +61,7 @@ impl Job {
             size: wanted.size,
             wants_table: wanted.checksums && has_others,
             reader: SnapshotReader::new(key, None, others, true),
-            stop,
+            signals,
             has_waited: false,
         }
     }
@@ -62,7 +71,21 @@ impl Job {
     }
 
     fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
+        self.signals.stop.load(Ordering::Relaxed)
+    }
+
+    /// Waits once for the record of the damage: the leader reads only the latest report, and would miss a quick repair.
+    /// Returns whether the check goes on.
+    fn await_record(&mut self) -> bool {
+        let deadline = Instant::now() + RECORD_TIMEOUT;
+        while !self.has_waited && !self.is_stopped() {
+            if self.signals.is_damage_recorded.load(Ordering::Relaxed) || Instant::now() >= deadline {
+                self.has_waited = true;
+            } else {
+                thread::park_timeout(RECORD_POLL_INTERVAL);
+            }
+        }
+        !self.is_stopped()
     }
 
     fn own(&mut self) -> io::Result<&mut ReplicaData> {
@@ -86,6 +109,7 @@ impl Job {
 
     /// Reads all data, confirms what had no checksums, and repairs what it can. A new replica may start afterwards.
     pub(super) fn verify(&mut self, scrub: SnapshotVerification) -> io::Result<()> {
+        failpoint::point("snapshot-to-verify");
         let is_checkable = self.own()?.is_checked() || self.wants_table;
         // Known damage does not wait for the scrub to reach it.
         self.repair_in(ByteRange::new(0, self.size))?;
@@ -159,11 +183,8 @@ impl Job {
             .store
             .findings(self.key, |found| found.damaged.next_set(next))
             && sector * SECTOR < range.end()
-            && !self.is_stopped()
+            && self.await_record()
         {
-            if !std::mem::replace(&mut self.has_waited, true) {
-                thread::park_timeout(REPAIR_DELAY);
-            }
             self.own()?;
             let best = self.reader.read(ByteRange::new(sector * SECTOR, SECTOR))?;
             if best.gaps.is_empty() && self.own()?.repair(sector * SECTOR, &best.data)? {

@@ -7,7 +7,7 @@ mod job;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use stor_satellite_storage::pool::store::ReplicaStore;
 
-use self::job::Job;
+use self::job::{Job, Signals};
 use crate::desired::snapshots::{DesiredSnapshotReplica, RebuildSource};
 use crate::snapshot_reader::Others;
 
@@ -70,7 +70,7 @@ struct Check {
     pool: String,
     task: Task,
     others: Others,
-    stop: Arc<AtomicBool>,
+    signals: Arc<Signals>,
     thread: Option<JoinHandle<()>>,
     retry_delay: Duration,
     retry_at: Instant,
@@ -108,9 +108,14 @@ impl SnapshotChecks {
             if let Some(spec) = current.and_then(|(_, wanted, _)| wanted.repair.as_ref()) {
                 check.others.renew(spec);
             }
+            let is_recorded = current.is_some_and(|(_, wanted, _)| wanted.is_damage_recorded);
+            check
+                .signals
+                .is_damage_recorded
+                .store(is_recorded, Ordering::Relaxed);
             let is_due = current.is_some();
             if let Some(thread) = check.thread.as_ref().filter(|_| !is_due) {
-                check.stop.store(true, Ordering::Relaxed);
+                check.signals.stop.store(true, Ordering::Relaxed);
                 thread.thread().unpark();
             }
             is_due || check.thread.is_some()
@@ -124,8 +129,8 @@ impl SnapshotChecks {
                 continue;
             }
             let retry_delay = last.map_or(RETRY_DELAYS.0, |last| (last.retry_delay * 2).min(RETRY_DELAYS.1));
-            let (stop, others) = (Arc::default(), Others::new(peers, wanted.repair.as_ref()));
-            let job = Job::new(store, key, wanted, others.clone(), Arc::clone(&stop));
+            let (signals, others) = (Arc::default(), Others::new(peers, wanted.repair.as_ref()));
+            let job = Job::new(store, key, wanted, others.clone(), Arc::clone(&signals));
             let thread = spawn(job, task.clone());
             self.0.insert(
                 (key, kind),
@@ -133,7 +138,7 @@ impl SnapshotChecks {
                     pool: wanted.pool.clone(),
                     task,
                     others,
-                    stop,
+                    signals,
                     thread,
                     retry_delay,
                     retry_at: now + retry_delay,

@@ -1,7 +1,10 @@
 //! Damage for which a good copy exists, in replicas and in snapshots.
 
-use anyhow::ensure;
-use stor_tests::cluster::{CLIENT, Cluster, POOL};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use stor_tests::cluster::{self, CLIENT, Cluster, POOL};
 use stor_tests::volume::Volume;
 use stor_tests::{process, wait};
 
@@ -132,5 +135,40 @@ fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Res
         wait_reported(cluster, "SNAPSHOT_DAMAGED", "snapshot/db1@a", true)?;
         storctl(cluster, "snapshot delete db1@a --yes", 0)?;
         wait_reported(cluster, "SNAPSHOT_DAMAGED", "snapshot/db1@a", false)
+    })
+}
+
+#[test]
+fn repair_of_a_snapshot_is_reported_by_a_slow_leader() -> anyhow::Result<()> {
+    cluster::with_failpoints(|cluster| {
+        cluster.expect_damage()?;
+        let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
+        volume.fill_and_detach(SLOTS)?;
+        storctl(cluster, "snapshot create db1@a", 0)?;
+        let file = |node| snapshot_file(cluster, "db1", "a", node);
+        let (first, second) = (file("s1")?, file("s2")?);
+        flip(&first, 9)?;
+
+        let leader = cluster.pid("c1").context("the controller is not running")?;
+        cluster.pause_at(
+            "s1",
+            "snapshot-to-verify",
+            || storctl(cluster, "volume scrub db1", 0).map(drop),
+            || process::pause(leader, &cluster.dir()),
+        )?;
+        wait::until(wait::LONG, "s1 finds the damage", || {
+            Ok(!cluster.logged_checksum_errors().is_empty())
+        })?;
+        // The longest time between two scans of a busy leader.
+        thread::sleep(Duration::from_secs(10));
+        process::resume(leader, &cluster.dir())?;
+
+        volume.wait_checksums("the snapshot is verified", |status| status.snapshots_pending == 0)?;
+        ensure!(read(&first, 9)? == read(&second, 9)?);
+        let events = cluster.run(cluster.client().events(0))?;
+        for kind in ["snapshot-damaged", "snapshot-repaired"] {
+            ensure!(events.iter().any(|event| event.kind == kind), "no event {kind}");
+        }
+        Ok(())
     })
 }

@@ -216,6 +216,7 @@ fn add_snapshots(
                     run: check.run,
                     rate: check.rate,
                 }),
+                damage_recorded: check.is_some_and(|check| check.state.loss().is_some()),
                 checksums: volume.is_some_and(|volume| volume.has_checksums()),
                 size_bytes: one.size,
             });
