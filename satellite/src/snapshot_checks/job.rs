@@ -75,7 +75,7 @@ impl Job {
     }
 
     /// Waits once for the record of the damage: the leader reads only the latest report, and would miss a quick repair.
-    /// Returns whether the check goes on.
+    /// Returns whether the check continues.
     fn await_record(&mut self) -> bool {
         let deadline = Instant::now() + RECORD_TIMEOUT;
         while !self.has_waited && !self.is_stopped() {

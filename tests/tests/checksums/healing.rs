@@ -1,5 +1,6 @@
 //! Damage for which a good copy exists, in replicas and in snapshots.
 
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
@@ -115,15 +116,20 @@ fn failing_pool_is_reported_until_cleared_and_the_good_replica_is_kept() -> anyh
     })
 }
 
+/// Creates `db1@a` and damages its sector 9 on `s1`. Returns its data files on `s1` and `s2`.
+fn damaged_snapshot(cluster: &Cluster) -> anyhow::Result<(PathBuf, PathBuf)> {
+    Volume::create(cluster, "db1", SIZE, &BOTH)?.fill_and_detach(SLOTS)?;
+    storctl(cluster, "snapshot create db1@a", 0)?;
+    let file = |node| snapshot_file(cluster, "db1", "a", node);
+    let (first, second) = (file("s1")?, file("s2")?);
+    flip(&first, 9)?;
+    Ok((first, second))
+}
+
 #[test]
 fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Result<()> {
     with_damage(|cluster| {
-        let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
-        volume.fill_and_detach(SLOTS)?;
-        storctl(cluster, "snapshot create db1@a", 0)?;
-        let file = |node| snapshot_file(cluster, "db1", "a", node);
-        let (first, second) = (file("s1")?, file("s2")?);
-        flip(&first, 9)?;
+        let (first, second) = damaged_snapshot(cluster)?;
         ensure!(
             storctl(cluster, "volume scrub db1 --check --wait", 0)?.contains("1 snapshot replica repaired")
         );
@@ -142,12 +148,7 @@ fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Res
 fn repair_of_a_snapshot_is_reported_by_a_slow_leader() -> anyhow::Result<()> {
     cluster::with_failpoints(|cluster| {
         cluster.expect_damage()?;
-        let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
-        volume.fill_and_detach(SLOTS)?;
-        storctl(cluster, "snapshot create db1@a", 0)?;
-        let file = |node| snapshot_file(cluster, "db1", "a", node);
-        let (first, second) = (file("s1")?, file("s2")?);
-        flip(&first, 9)?;
+        let (first, second) = damaged_snapshot(cluster)?;
 
         let leader = cluster.pid("c1").context("the controller is not running")?;
         cluster.pause_at(
@@ -163,6 +164,7 @@ fn repair_of_a_snapshot_is_reported_by_a_slow_leader() -> anyhow::Result<()> {
         thread::sleep(Duration::from_secs(10));
         process::resume(leader, &cluster.dir())?;
 
+        let volume = Volume::of(cluster, "db1");
         volume.wait_checksums("the snapshot is verified", |status| status.snapshots_pending == 0)?;
         ensure!(read(&first, 9)? == read(&second, 9)?);
         let events = cluster.run(cluster.client().events(0))?;
