@@ -5,14 +5,16 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
+use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection, SqliteConnection};
+
+use crate::write_connection::WriteConnection;
 
 /// The log database, `log.db`. Its application id is `STRL`.
 pub(crate) const LOG: Kind = Kind {
     application_id: 0x5354_524c,
     format: 1,
-    synchronous: SqliteSynchronous::Full,
+    synchronous: "FULL",
 };
 /// The catalogue database, `catalogue.db`, and its snapshots. Its application id is `STRC`.
 ///
@@ -21,12 +23,16 @@ pub(crate) const LOG: Kind = Kind {
 pub(crate) const CATALOGUE: Kind = Kind {
     application_id: 0x5354_5243,
     format: 1,
-    synchronous: SqliteSynchronous::Normal,
+    synchronous: "NORMAL",
 };
 
 /// The first bytes of every SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 const HEADER_BYTES: usize = 100;
+/// 1,000 KiB, to keep the controller's memory use low. The working set of a catalogue page is a few hundred KiB.
+const CACHE_SIZE: &str = "-1000";
+/// Limits the size of the write-ahead log file after a burst of writes.
+const MAX_IDLE_WAL_BYTES: u32 = 16 << 20;
 
 /// The header values and sync mode of one kind of database file.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +40,7 @@ pub(crate) struct Kind {
     application_id: i32,
     /// Format version of this crate's own tables in the file.
     format: i32,
-    synchronous: SqliteSynchronous,
+    synchronous: &'static str,
 }
 
 /// A database file that cannot be used.
@@ -75,13 +81,16 @@ fn is_corruption(code: Option<&str>) -> bool {
         .is_some_and(|code| matches!(code & 0xff, 11 | 26))
 }
 
-/// Returns the connection options common to all database files. The caches are small to keep the controller's
-/// memory use low; the working set of a catalogue page is a few hundred KiB.
+/// Returns the connection options common to all database files.
 pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
+    options_without_reads(path).pragma("cache_size", CACHE_SIZE)
+}
+
+/// Returns the part of [`options`] with which connecting does not read the file.
+fn options_without_reads(path: &Path) -> SqliteConnectOptions {
     SqliteConnectOptions::new()
         .filename(path)
         .busy_timeout(Duration::from_secs(10))
-        .pragma("cache_size", "-1000")
         // A reconciliation pass and a session together use more than 64 statements.
         .statement_cache_capacity(256)
         // A query's thread sleeps whenever this buffer is full.
@@ -91,15 +100,21 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
 }
 
 /// Opens or creates the file for writing, and checks that it is intact and of the given kind.
-pub(crate) async fn open(path: &Path, kind: Kind) -> Result<SqliteConnection, DatabaseError> {
+pub(crate) async fn open(path: &Path, kind: Kind) -> Result<WriteConnection, DatabaseError> {
     check_header(path)?;
-    let options = options(path)
-        .create_if_missing(true)
-        .journal_mode(SqliteJournalMode::Wal)
-        .synchronous(kind.synchronous)
-        // Limits the size of the write-ahead log file after a burst of writes.
-        .pragma("journal_size_limit", "16777216");
+    let options = options_without_reads(path).create_if_missing(true);
     let mut conn = SqliteConnection::connect_with(&options)
+        .await
+        .map(WriteConnection::new)
+        .map_err(sqlite(path))?;
+    // These fail on a damaged file. As connect options, they would leave sqlx to close the connection later.
+    let pragmas = format!(
+        "PRAGMA journal_mode = WAL; PRAGMA synchronous = {}; PRAGMA cache_size = {CACHE_SIZE}; \
+         PRAGMA journal_size_limit = {MAX_IDLE_WAL_BYTES};",
+        kind.synchronous
+    );
+    sqlx::raw_sql(AssertSqlSafe(pragmas))
+        .execute(&mut *conn)
         .await
         .map_err(sqlite(path))?;
     check(&mut conn, path, kind).await?;
@@ -265,4 +280,25 @@ pub(crate) async fn migrate(
                 detail: other.to_string(),
             },
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn writer_has_a_write_ahead_log_and_the_sync_mode_of_its_kind() {
+        let dir = tempfile::tempdir().unwrap();
+        // SQLite reports FULL as 2 and NORMAL as 1.
+        for (name, kind, synchronous) in [("log.db", LOG, 2), ("catalogue.db", CATALOGUE, 1)] {
+            let mut conn = open(&dir.path().join(name), kind).await.unwrap();
+            let found: (String, i64, i64, bool) = sqlx::query_as(
+                "SELECT * FROM pragma_journal_mode, pragma_synchronous, pragma_cache_size, pragma_foreign_keys",
+            )
+            .fetch_one(&mut *conn)
+            .await
+            .unwrap();
+            assert_eq!(found, ("wal".to_owned(), synchronous, -1000, true));
+        }
+    }
 }

@@ -5,6 +5,9 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+/// Held by each task that writes to the directory. The node's shutdown waits until all are dropped.
+pub(crate) type ShutdownGuard = tokio::sync::mpsc::Sender<()>;
+
 /// An error creating or locking the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {

@@ -40,6 +40,7 @@ mod state_machine;
 mod storage_error;
 mod type_config;
 mod wire;
+mod write_connection;
 
 #[cfg(test)]
 mod storage_suite;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use openraft::async_runtime::WatchReceiver as _;
-use sqlx::{Connection as _, SqliteConnection};
+use sqlx::SqliteConnection;
 use stor_pki::Trust;
 use stor_proto::peer as proto;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,6 +23,7 @@ use crate::network::channel::Channels;
 use crate::snapshot::{self, read_meta, remove_database_files, transfer};
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{LogId, Payload, Snapshot, Vote};
+use crate::write_connection::WriteConnection;
 use crate::{Application, Node, OpenError};
 
 /// Time that a member gets to check and copy its catalogue.
@@ -199,11 +200,7 @@ async fn fetch<A: Application>(
 }
 
 /// Makes the log continue from the committed entry `last`, as Raft does when it installs a snapshot.
-async fn align_log(
-    mut log: SqliteConnection,
-    (id, state): (u64, &LogState),
-    last: LogId,
-) -> sqlx::Result<()> {
+async fn align_log(mut log: WriteConnection, (id, state): (u64, &LogState), last: LogId) -> sqlx::Result<()> {
     // The vote must not be older than the log. This node has not voted in that term, so it breaks no promise.
     if state
         .vote

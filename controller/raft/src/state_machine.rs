@@ -14,11 +14,13 @@ use tokio::sync::watch;
 
 use crate::Application;
 use crate::applied_state::{self, Applied};
+use crate::directory::ShutdownGuard;
 use crate::snapshot::install::install;
 use crate::snapshot::{Builder, SnapshotStore};
 use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::{OrFatal, corrupt};
 use crate::type_config::{Body, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::write_connection::WriteConnection;
 
 /// Maximum entries per transaction. Batching amortizes the commit, and the limit bounds the number of delayed
 /// replies.
@@ -32,25 +34,22 @@ const SNAPSHOT_BYTES_PER_ENTRY: u64 = 4 << 10;
 /// The state machine. It is the only writer of the catalogue.
 #[derive(Debug)]
 pub(crate) struct StateMachine<A> {
-    conn: SqliteConnection,
+    conn: WriteConnection,
     catalogue: PathBuf,
     snapshots: Arc<SnapshotStore>,
     applied: Applied,
     applied_index: watch::Sender<u64>,
-    /// Released when openraft drops the state machine.
-    _shutdown_guard: ShutdownGuard,
+    /// Declared after `conn`, so that it is released after the catalogue is closed.
+    shutdown_guard: ShutdownGuard,
     _application: std::marker::PhantomData<fn() -> A>,
 }
-
-/// A guard that the node's shutdown waits for until it is dropped.
-pub(crate) type ShutdownGuard = tokio::sync::mpsc::Sender<()>;
 
 type PendingReply = (ApplyResponder<TypeConfig>, Body);
 
 impl<A: Application> StateMachine<A> {
     /// Creates the state machine from an open, migrated catalogue.
     pub(crate) fn new(
-        conn: SqliteConnection,
+        conn: WriteConnection,
         catalogue: PathBuf,
         snapshots: Arc<SnapshotStore>,
         applied: Applied,
@@ -63,7 +62,7 @@ impl<A: Application> StateMachine<A> {
             snapshots,
             applied,
             applied_index: announce,
-            _shutdown_guard: guard,
+            shutdown_guard: guard,
             _application: std::marker::PhantomData,
         }
     }
@@ -210,6 +209,7 @@ impl<A: Application> RaftStateMachine<TypeConfig> for StateMachine<A> {
         Builder {
             catalogue: self.catalogue.clone(),
             shelf: Arc::clone(&self.snapshots),
+            _shutdown_guard: self.shutdown_guard.clone(),
         }
     }
 

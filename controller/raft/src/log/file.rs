@@ -16,6 +16,7 @@ use sqlx::{AssertSqlSafe, Connection, QueryBuilder, Row, Sqlite, SqliteConnectio
 use crate::applied_state::{decode_log_id, from_sql, to_sql};
 use crate::database::{self, DatabaseError, sqlite};
 use crate::type_config::{Body, Entry, LogId, Payload, Vote, log_id};
+use crate::write_connection::WriteConnection;
 
 const TABLES: &str = "
 CREATE TABLE IF NOT EXISTS entry (
@@ -150,7 +151,7 @@ pub(crate) enum LogFileError {
 }
 
 /// Opens or creates the log of node `id`.
-pub(crate) async fn open(path: &Path, id: u64) -> Result<(SqliteConnection, LogState), LogFileError> {
+pub(crate) async fn open(path: &Path, id: u64) -> Result<(WriteConnection, LogState), LogFileError> {
     let mut conn = database::open(path, database::LOG).await?;
     let (node, state) = load(&mut conn, id).await.map_err(sqlite(path))?;
     if node != id.to_string() {

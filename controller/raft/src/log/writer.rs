@@ -8,13 +8,14 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::storage::IOFlushed;
-use sqlx::{Connection, SqliteConnection};
+use sqlx::SqliteConnection;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::log::Shared;
 use crate::log::file::{self, EntryRow};
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, TypeConfig, Vote};
+use crate::write_connection::WriteConnection;
 
 /// Capacity of the operation queue. openraft waits when the queue is full.
 pub(crate) const QUEUE_CAPACITY: usize = 64;
@@ -46,7 +47,7 @@ pub(crate) enum Change {
 
 /// Runs until all senders are dropped. `guard` is dropped last, after the file is closed.
 pub(crate) async fn run<H: Send>(
-    mut conn: SqliteConnection,
+    mut conn: WriteConnection,
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<Operation>,
     guard: H,
@@ -84,11 +85,12 @@ pub(crate) async fn run<H: Send>(
             }
         }
     }
+    shared.file.close().await;
     close(conn).await;
     drop(guard);
 }
 
-async fn close(mut conn: SqliteConnection) {
+async fn close(mut conn: WriteConnection) {
     if let Err(error) = file::checkpoint(&mut conn).await {
         tracing::debug!(%error, "cannot checkpoint the log; its write-ahead file will be read at the next start");
     }

@@ -98,7 +98,7 @@ pub(crate) struct Inner<A: Application> {
     readers_for_clients: SqlitePool,
     applied: watch::Receiver<u64>,
     pub(crate) catalogue: PathBuf,
-    /// Closes when the log writer and the state machine have stopped.
+    /// Closes when the log writer, the state machine and any snapshot builder have stopped.
     released: tokio::sync::Mutex<mpsc::Receiver<()>>,
     directory: Mutex<Option<Directory>>,
 }
@@ -121,7 +121,7 @@ impl<A: Application> Node<A> {
             .configuration(&options)
             .map_err(OpenError::Timing)?;
         let directory = Directory::open(&options.dir)?;
-        let (guard, released) = mpsc::channel(1);
+        let (guard, mut released) = mpsc::channel(1);
         let (log, log_state) = file::open(&directory.log(), options.peer.id).await?;
         let catalogue = directory.catalogue();
         let (conn, applied) = open_catalogue::<A>(&catalogue).await?;
@@ -145,12 +145,16 @@ impl<A: Application> Node<A> {
             channels.clone(),
             contacts.clone(),
         );
-        let raft = Raft::new(options.peer.id, Arc::new(config), network, store, machine)
-            .await
-            .map_err(|error| OpenError::Raft {
-                dir: options.dir.clone(),
-                reason: error.to_string(),
-            })?;
+        let raft = match Raft::new(options.peer.id, Arc::new(config), network, store, machine).await {
+            Ok(raft) => raft,
+            Err(error) => {
+                wait_for_writers(&mut released).await;
+                return Err(OpenError::Raft {
+                    dir: options.dir,
+                    reason: error.to_string(),
+                });
+            }
+        };
         let stop = CancellationToken::new();
         let (views, leadership) = watch::channel(Leadership::default());
         tokio::spawn(leadership::watch_metrics(
@@ -308,16 +312,19 @@ impl<A: Application> Node<A> {
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, closed).await.is_err() {
             tracing::warn!("timed out waiting for catalogue reads to finish");
         }
-        let mut released = self.inner.released.lock().await;
-        // No message is ever sent. The channel closes when the log writer and the state machine are dropped.
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, released.recv())
-            .await
-            .is_err()
-        {
-            tracing::warn!(
-                "timed out waiting for writes to finish; interrupted writes will be recovered from the log"
-            );
-        }
+        wait_for_writers(&mut *self.inner.released.lock().await).await;
         lock(&self.inner.directory).take();
+    }
+}
+
+/// Waits until every holder of a shutdown guard has closed its files. No message is ever sent.
+async fn wait_for_writers(released: &mut mpsc::Receiver<()>) {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, released.recv())
+        .await
+        .is_err()
+    {
+        tracing::warn!(
+            "timed out waiting for writes to finish; interrupted writes will be recovered from the log"
+        );
     }
 }

@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sqlx::SqlitePool;
 use sqlx::sqlite::SqlitePoolOptions;
-use sqlx::{SqliteConnection, SqlitePool};
 use tokio::sync::mpsc;
 
 use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
-use crate::directory::Directory;
+use crate::directory::{Directory, ShutdownGuard};
 use crate::log::file::{LogFileError, LogState};
 use crate::log::writer;
 use crate::log::{LogStore, Shared};
 use crate::snapshot::SnapshotStore;
-use crate::state_machine::ShutdownGuard;
 use crate::type_config::LogId;
+use crate::write_connection::WriteConnection;
 use crate::{Application, DirectoryError};
 
 /// Maximum number of connections in a pool such as [`crate::Node::reader`]. Each connection has its own
@@ -176,7 +176,7 @@ impl From<LogFileError> for OpenError {
 
 pub(crate) async fn open_catalogue<A: Application>(
     path: &Path,
-) -> Result<(SqliteConnection, Applied), OpenError> {
+) -> Result<(WriteConnection, Applied), OpenError> {
     let mut conn = database::open(path, CATALOGUE).await?;
     database::migrate(&mut conn, path, A::migrator()).await?;
     applied_state::create(&mut conn)
@@ -221,7 +221,7 @@ pub(crate) async fn check_positions(
 
 pub(crate) fn start_log(
     path: &Path,
-    conn: SqliteConnection,
+    conn: WriteConnection,
     state: &LogState,
     guard: ShutdownGuard,
 ) -> LogStore {

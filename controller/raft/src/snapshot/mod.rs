@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use crate::applied_state;
 use crate::database::{self, CATALOGUE, DatabaseError, sqlite};
-use crate::directory::sync_directory;
+use crate::directory::{ShutdownGuard, sync_directory};
 use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, Snapshot, SnapshotMeta, TypeConfig};
@@ -150,6 +150,8 @@ pub(crate) async fn read_meta(path: &Path) -> Result<SnapshotMeta, DatabaseError
 pub(crate) struct Builder {
     pub(crate) catalogue: PathBuf,
     pub(crate) shelf: Arc<SnapshotStore>,
+    /// openraft does not wait for a builder when it stops.
+    pub(crate) _shutdown_guard: ShutdownGuard,
 }
 
 impl Builder {

@@ -1,7 +1,7 @@
 //! The key-value application and the cluster fixture of these tests.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -104,6 +104,20 @@ pub(crate) async fn dump(pool: &SqlitePool) -> Vec<String> {
         lines.extend(rows.iter().map(|row| row.get::<String, _>(0)));
     }
     lines
+}
+
+/// Asserts that this process has no file of a node's directory open, except snapshots, which never change.
+pub(crate) fn assert_closed(dir: &Path) {
+    let dir = dir.canonicalize().unwrap();
+    let is_snapshot = |path: &Path| {
+        path.starts_with(dir.join("snapshots")) && path.extension().is_some_and(|end| end == "db")
+    };
+    let open: Vec<PathBuf> = std::fs::read_dir("/proc/self/fd")
+        .unwrap()
+        .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok())
+        .filter(|path| path.starts_with(&dir) && !is_snapshot(path))
+        .collect();
+    assert!(open.is_empty(), "still open: {open:?}");
 }
 
 /// Handler that proposes each forwarded request. The request body is `key=value`.

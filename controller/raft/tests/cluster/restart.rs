@@ -3,7 +3,7 @@
 use sqlx::{Connection, SqliteConnection};
 use stor_raft::{Node, Options, prepare, replay};
 
-use crate::pairs::{Cluster, Command, Pairs, Reply, dump, set, value};
+use crate::pairs::{Cluster, Command, Pairs, Reply, assert_closed, dump, set, value};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entire_cluster_restarts_from_disk() {
@@ -28,6 +28,26 @@ async fn entire_cluster_restarts_from_disk() {
     cluster.members[&1].node.initialize().await.unwrap_err();
     cluster.write(set("after", "restart")).await;
     cluster.stop_all().await;
+}
+
+/// A connection that closes after the shutdown deletes the write-ahead log of the directory's next user.
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_node_has_closed_its_files() {
+    // With a snapshot after each entry, one is being written when the node stops.
+    for snapshots in [None, Some((1, 0))] {
+        let mut cluster = Cluster::with_snapshots(1, snapshots).await;
+        for round in 0..10 {
+            cluster
+                .write(set(format!("key-{round}"), "v".repeat(200_000)))
+                .await;
+            // The files must be closed although a handle remains.
+            let _handle = cluster.members[&1].node.clone();
+            let options = cluster.stop(1).await;
+            assert_closed(&options.dir);
+            cluster.start(options).await;
+        }
+        cluster.stop_all().await;
+    }
 }
 
 /// Simulates a crash by copying the files while the node is writing. A killed process leaves the same state

@@ -6,7 +6,7 @@ use std::path::Path;
 use sqlx::{Connection, SqliteConnection};
 use stor_raft::{DirectoryError, Node, OpenError, Options, ServeError};
 
-use crate::pairs::{Cluster, Pairs, set};
+use crate::pairs::{Cluster, Pairs, assert_closed, set};
 
 /// Runs a single node, writes data and stops it. Returns the cluster and the node's options.
 async fn stopped_with_data() -> (Cluster, Options) {
@@ -25,6 +25,9 @@ async fn stopped_with_data() -> (Cluster, Options) {
 
 async fn open_error(options: &Options) -> OpenError {
     let error = Node::<Pairs>::open(options.clone()).await.unwrap_err();
+    if !matches!(error, OpenError::Directory(_)) {
+        assert_closed(&options.dir);
+    }
     // A failed open must release the directory lock.
     let again = Node::<Pairs>::open(options.clone()).await.unwrap_err();
     assert_eq!(error.to_string(), again.to_string());
