@@ -153,7 +153,15 @@ pub fn with_prepared(
 
 /// Runs a test on a new cluster on simulated machines.
 pub fn with_machines(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    run_test(Cluster::start_on_machines()?, test)
+    with_machines_and_disks(machines::DISK_BYTES, test)
+}
+
+/// Like [`with_machines`], with a disk of `disk_bytes` in each storage node.
+pub fn with_machines_and_disks(
+    disk_bytes: u64,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    run_test(Cluster::start_on_machines(disk_bytes)?, test)
 }
 
 fn run_test(

@@ -19,8 +19,8 @@ use crate::{leftovers, process, wait};
 
 /// The second diskless node.
 pub const SECOND_CLIENT: &str = "k2";
-/// Size of a storage node's disk in MiB. It fits a test volume plus the file system's overhead.
-const DISK_SIZE_MIB: u32 = 400;
+/// Usual size of a storage node's disk. It fits a test volume plus the file system's overhead.
+pub(super) const DISK_BYTES: u64 = 400 << 20;
 /// Name of the file that fills up a disk.
 const BALLAST: &str = "ballast";
 /// Path of libfaketime in Debian's package.
@@ -36,7 +36,7 @@ pub fn machine_of(daemon: &str) -> String {
 
 impl Cluster {
     /// Starts a cluster on simulated machines and waits until it is healthy.
-    pub fn start_on_machines() -> anyhow::Result<Self> {
+    pub fn start_on_machines(disk_bytes: u64) -> anyhow::Result<Self> {
         leftovers::sweep();
         let ports = Ports::reserve()?;
         let network = Network::create(Some(ports.block()), &["n1", "n2", "n3", CLIENT, SECOND_CLIENT])?;
@@ -44,7 +44,7 @@ impl Cluster {
         let prepared = Self::prepare(root.clone(), ports, network);
         // From here on, dropping the cluster cleans up.
         let cluster = prepared.inspect_err(|_| leftovers::remove(&root))?;
-        if let Err(error) = cluster.set_up() {
+        if let Err(error) = cluster.set_up(disk_bytes) {
             cluster.keep_logs();
             return Err(error);
         }
@@ -146,7 +146,7 @@ impl Cluster {
         self.set_wall_clock(name, 0)
     }
 
-    fn set_up(&self) -> anyhow::Result<()> {
+    fn set_up(&self, disk_bytes: u64) -> anyhow::Result<()> {
         let mut seed = None;
         for name in CONTROLLERS {
             let address = self.address(name)?;
@@ -174,7 +174,7 @@ impl Cluster {
             seed.get_or_insert(format!("https://{peer}"));
         }
         for name in STORAGE.into_iter().chain([CLIENT, SECOND_CLIENT]) {
-            self.add_node(name)?;
+            self.add_node(name, disk_bytes)?;
         }
         self.wait_healthy()
     }
@@ -196,11 +196,11 @@ impl Cluster {
         self.write_token(MemberRole::Node, name).map(drop)
     }
 
-    fn add_node(&self, name: &str) -> anyhow::Result<()> {
+    fn add_node(&self, name: &str, disk_bytes: u64) -> anyhow::Result<()> {
         let storage = STORAGE.contains(&name);
         self.register_node(name)?;
         if storage {
-            self.create_disk(name)?;
+            self.create_disk(name, disk_bytes)?;
         }
         self.start_again(&[name])?;
         self.wait_node(name, NodeState::Online)?;
@@ -229,11 +229,11 @@ impl Cluster {
         self.dir().join(node).join("pool")
     }
 
-    fn create_disk(&self, node: &str) -> anyhow::Result<()> {
+    fn create_disk(&self, node: &str, bytes: u64) -> anyhow::Result<()> {
         let (image, mount_point) = (self.root.join(format!("{node}.img")), self.disk(node));
         fs::create_dir_all(&mount_point)?;
         let (image, mount_point) = (image.display().to_string(), mount_point.display().to_string());
-        tool("truncate", &["-s", &format!("{DISK_SIZE_MIB}M"), &image])?;
+        tool("truncate", &["-s", &bytes.to_string(), &image])?;
         tool("mkfs.ext4", &["-q", "-m", "0", &image])?;
         tool("mount", &["-o", "loop", &image, &mount_point])
     }

@@ -151,7 +151,8 @@ fn ext4_on_ublk_passes_what_a_loop_device_passes() -> anyhow::Result<()> {
         skip::skipped(NAME, missing);
         return Ok(());
     }
-    cluster::with_machines(|cluster| {
+    // s2 has a replica of each volume, and xfstests fills both.
+    cluster::with_machines_and_disks(3 * DEVICE_BYTES, |cluster| {
         let mut vm = cluster.boot("v1", Kernel::complete())?;
         cluster.start_agent_in(&mut vm, "v1", "")?;
         let test = Volume::create(cluster, "test", DEVICE_BYTES, &["s1", "s2"])?;
