@@ -16,6 +16,7 @@ mod engine_changes;
 mod limits;
 pub(crate) mod notify;
 mod publisher;
+mod request_limit;
 pub(crate) mod snapshot_sources;
 mod status;
 mod targets;
@@ -37,7 +38,7 @@ use stor_proto::satellite::{
     CheckRequest, ChunkRequest, FindChangedBlocks, FromController, FromSatellite, ProbeRequest,
     RemoteRequest, Welcome, from_controller, from_satellite,
 };
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +49,7 @@ pub use notify::watch_desired_state;
 
 use self::admission::Peer;
 use self::publisher::Publisher;
+use self::request_limit::RequestLimit;
 use self::status::StatusReceiver;
 use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader};
 use stor_catalogue::recovery::{self, Timeline};
@@ -57,13 +59,6 @@ use stor_host::log_limit::SharedLogLimiter;
 const PROTOCOL: u32 = 1;
 /// Capacity of the send queue for one satellite. Desired states are coalesced, so only responses accumulate.
 const SEND_QUEUE_CAPACITY: usize = 64;
-/// Maximum number of concurrent requests of one satellite.
-const MAX_REQUESTS: usize = 256;
-/// Maximum number of requests of a tenant's node per [`TENANT_REQUEST_WINDOW`]. Each request can become a log
-/// entry that all controllers write. The limit is enough for all volumes of such a node when a storage node
-/// fails.
-const MAX_TENANT_REQUESTS: usize = 64;
-const TENANT_REQUEST_WINDOW: Duration = Duration::from_secs(1);
 /// A satellite that does not send its hello, or does not accept a message, within this time is disconnected.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the check whether the set of controllers has changed.
@@ -184,11 +179,7 @@ async fn run(
         ),
         is_tenant_node: row.tenant.is_some(),
         out,
-        requests: Arc::new(Semaphore::new(if row.tenant.is_some() {
-            MAX_TENANT_REQUESTS
-        } else {
-            MAX_REQUESTS
-        })),
+        requests: RequestLimit::new(row.tenant.is_some()),
         stuck: CancellationToken::new(),
     };
     session.serve(incoming, key, &mut claim).await
@@ -216,7 +207,7 @@ struct Session<'a> {
     /// Whether the node belongs to a tenant.
     is_tenant_node: bool,
     out: &'a Outgoing,
-    requests: Arc<Semaphore>,
+    requests: RequestLimit,
     /// Cancelled when sending a response times out.
     stuck: CancellationToken,
 }
@@ -330,19 +321,15 @@ impl<'a> Session<'a> {
             Some(from_satellite::Kind::Request(request)) => {
                 // No request may be dropped, because the satellite waits for the response as long as the
                 // session lasts. At the limit, wait here, which applies backpressure to the satellite.
-                let permit = Arc::clone(&self.requests).acquire_owned();
-                let Ok(Ok(permit)) = tokio::time::timeout(MESSAGE_TIMEOUT, permit).await else {
+                let slot = self.requests.admit(tokio::time::Instant::now);
+                let Ok(Ok(slot)) = tokio::time::timeout(MESSAGE_TIMEOUT, slot).await else {
                     return Err(Status::resource_exhausted(
                         "timed out waiting for earlier requests to complete",
                     ));
                 };
                 let (cluster, node) = (Arc::clone(self.cluster), self.node.to_owned());
                 let (out, stuck) = (self.out.clone(), self.stuck.clone());
-                let release_at = self
-                    .is_tenant_node
-                    .then(|| tokio::time::Instant::now() + TENANT_REQUEST_WINDOW);
                 tokio::spawn(async move {
-                    let _permit = permit;
                     let response = view_changes::handle(&cluster, &node, request).await;
                     let message = FromController {
                         kind: Some(from_controller::Kind::Reply(response)),
@@ -353,9 +340,7 @@ impl<'a> Session<'a> {
                     {
                         stuck.cancel();
                     }
-                    if let Some(release_at) = release_at {
-                        tokio::time::sleep_until(release_at).await;
-                    }
+                    slot.release().await;
                 });
                 Ok(())
             }
