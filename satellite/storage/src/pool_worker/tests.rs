@@ -5,7 +5,7 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
-use crate::pool::lvm::tests::{Machine, TIMEOUT, opener, spec, thin};
+use crate::pool::lvm::fixture::{Machine, TIMEOUT, opener, spec, thin};
 use crate::pool::marker::{self, Marker};
 
 /// LVM is unresponsive while the pool is desired, and recovers only after the pool was deleted.

@@ -10,7 +10,7 @@ use stor_test_support::LoopMount;
 use uuid::Uuid;
 
 use super::*;
-use crate::pool::lvm::tests::Machine;
+use crate::pool::lvm::fixture::Machine;
 
 const MIB: u64 = 1 << 20;
 const PAGE: u64 = 4096;

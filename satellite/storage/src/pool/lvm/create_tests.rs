@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use super::tests::{
+use super::fixture::{
     Machine, TIMEOUT, confirmed_device, create_and_claim, device, disk, no_disk_ops, opener, spec, thin,
 };
 use super::*;

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use super::tests::{Machine, TIMEOUT, opener, replica, spec, thin};
+use super::fixture::{Machine, TIMEOUT, opener, replica, spec, thin};
 use super::*;
 
 /// Opens the pool without querying the kernel.

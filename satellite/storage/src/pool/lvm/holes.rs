@@ -74,7 +74,7 @@ impl ThinHoles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::lvm::tests::Machine;
+    use crate::pool::lvm::fixture::Machine;
 
     const GIB: u64 = 1 << 30;
     const SIZE: u64 = 8 * GIB;

@@ -23,6 +23,8 @@ pub mod dm_status;
 mod error;
 pub mod exclusive_usage;
 mod filter;
+#[cfg(test)]
+pub(crate) mod fixture;
 mod health;
 pub mod holes;
 pub mod mapped_chunks;
@@ -36,7 +38,7 @@ pub(super) mod snapshot_scan;
 pub(super) mod stage;
 mod suspend_lock;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod thin_delta;
 pub mod thin_volumes;
 

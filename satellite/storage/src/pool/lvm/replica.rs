@@ -196,7 +196,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::pool::lvm::tests::{Machine, TIMEOUT, at_each_step, create_pool, create_replica, replica};
+    use crate::pool::lvm::fixture::{Machine, TIMEOUT, at_each_step, create_pool, create_replica, replica};
     use crate::pool::store::ReplicaStore;
 
     const KINDS: &[&str] = &["before", "after"];

@@ -110,7 +110,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::pool::lvm::tests::{Machine, replica};
+    use crate::pool::lvm::fixture::{Machine, replica};
 
     #[test]
     fn deletion_waits_for_the_placeholder() {

@@ -49,7 +49,7 @@ fn locked() -> MutexGuard<'static, BTreeSet<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::lvm::tests::Machine;
+    use crate::pool::lvm::fixture::Machine;
 
     #[test]
     fn volume_is_not_suspended_while_another_operation_holds_it() {
