@@ -18,7 +18,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 # Permissions for the Kubernetes CSI sidecars and for failover.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -90,7 +90,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -109,7 +109,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -133,7 +133,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -150,7 +150,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -165,7 +165,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -181,7 +181,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -197,7 +197,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -213,7 +213,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -228,7 +228,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 driver: csi.stor.dev
 deletionPolicy: Delete
 ---
@@ -240,7 +240,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   replicas: 2
   selector:
@@ -253,7 +253,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/component: controller
     spec:
       serviceAccountName: stor-controller
@@ -287,7 +287,7 @@ spec:
                     app.kubernetes.io/component: controller
       containers:
         - name: driver
-          image: registry.example.com/stor:0.4.0
+          image: registry.example.com/stor:0.5.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, controller]
           env:
@@ -303,7 +303,7 @@ spec:
             - {name: STOR_NFS_NETWORK_POLICY, value: "true"}
             - name: STOR_NFS_POD
               value: |-
-                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.4.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
+                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.5.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20
@@ -360,7 +360,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   attachRequired: true
   podInfoOnMount: false
@@ -377,7 +377,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   selector:
     matchLabels:
@@ -391,7 +391,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
@@ -413,7 +413,7 @@ spec:
                   - {key: kubernetes.io/arch, operator: In, values: ["amd64","arm64"]}
       containers:
         - name: satellite
-          image: registry.example.com/stor:0.4.0
+          image: registry.example.com/stor:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - stor-satellite
@@ -448,7 +448,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
             - {name: secret, mountPath: /etc/stor, readOnly: true}
         - name: driver
-          image: registry.example.com/stor:0.4.0
+          image: registry.example.com/stor:0.5.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, node]
           env:
@@ -501,7 +501,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   hard: {pods: 100k}
   scopeSelector:
