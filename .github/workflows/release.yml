@@ -1,5 +1,5 @@
-# Builds the packages for amd64 and arm64 when a tag vVERSION is pushed, and drafts a GitHub release.
-# CONTRIBUTING.md lists the repository variables.
+# Builds the packages for amd64 and arm64 when a tag vVERSION is pushed. If the tests pass too, it drafts a GitHub
+# release. CONTRIBUTING.md lists the repository variables.
 name: Release
 
 on:
@@ -18,6 +18,9 @@ defaults:
     shell: bash
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   build:
     strategy:
       matrix:
@@ -65,7 +68,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
