@@ -30,6 +30,7 @@ fn main() -> ExitCode {
         Err(result) => return result,
     };
     let format = invocation.cli.global.output;
+    output::stderr::hold_notes(format);
     if invocation.cli.global.no_color {
         anstream::ColorChoice::Never.write_global();
     }
@@ -56,6 +57,9 @@ fn main() -> ExitCode {
     };
     // A thread may be blocked in a system call on an unresponsive device. Exit without waiting for it.
     runtime.shutdown_background();
+    if result.is_ok() {
+        output::stderr::flush(format, Some(0));
+    }
     result.unwrap_or_else(|failure| failure.report(format))
 }
 

@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, Command};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{Format, note, print};
+use crate::output::{Format, note, print, stderr};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
@@ -56,6 +56,8 @@ pub async fn run(
                     "warning: {title}; the output above is out of date; retrying"
                 )),
             }
+            // Only a signal may end this command, so its lines cannot wait for the end.
+            stderr::flush(context.out.format, None);
             shown = Some(current);
         }
         tokio::time::sleep(REFRESH_INTERVAL).await;

@@ -304,7 +304,11 @@ pub(crate) fn parse() -> Result<Invocation, ExitCode> {
         }
         Err(error) => usage(error, words),
     };
-    let format = requested_format(std::env::args().skip(1));
+    let format = requested_format(
+        std::env::args_os()
+            .skip(1)
+            .map(|word| word.to_string_lossy().into_owned()),
+    );
     if error.use_stderr() && matches!(format, Format::Json | Format::Yaml) {
         return Err(usage_failure(&error).report(format));
     }
@@ -319,12 +323,14 @@ fn requested_format(words: impl IntoIterator<Item = String>) -> Format {
     let mut words = words.into_iter().take_while(|word| word != "--");
     let mut found = Format::Table;
     while let Some(word) = words.next() {
-        let value = match word.as_str() {
-            "-o" | "--output" => words.next(),
-            other => other
-                .strip_prefix("--output=")
-                .or_else(|| other.strip_prefix("-o"))
-                .map(|value| value.trim_start_matches('=').to_owned()),
+        // `-o` may follow short flags that have no value, as in `-yo json`.
+        let short = word
+            .strip_prefix('-')
+            .map(|flags| flags.trim_start_matches(['y', 'w']));
+        let attached = word.strip_prefix("--output").or_else(|| short?.strip_prefix('o'));
+        let value = match attached {
+            Some("") => words.next(),
+            other => other.map(|value| value.trim_start_matches('=').to_owned()),
         };
         if let Some(Ok(format)) = value.map(|value| Format::from_str(&value, true)) {
             found = format;

@@ -72,6 +72,7 @@ fn output_format_is_extracted_from_an_invalid_command_line() {
         "--output json",
         "x --output=json",
         "-o=JSON",
+        "x -yo json",
         "-o table -o json",
     ] {
         assert_eq!(format(line), Format::Json, "{line}");

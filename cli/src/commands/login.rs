@@ -4,7 +4,7 @@ mod browser;
 pub(crate) mod oidc;
 pub(crate) mod session;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
 use clap::{Args, Subcommand};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
@@ -18,7 +18,7 @@ use crate::context::{CALL_TIMEOUT, Context};
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::table::{Column, Table};
-use crate::output::{Done, Output, note};
+use crate::output::{Done, Output, stderr};
 use crate::parse;
 
 /// Arguments of `storctl login`.
@@ -92,8 +92,15 @@ pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Res
         }
         (connection.token, connection.cluster.token_file) = (None, None);
         let client = connection.client(global.timeout.min(CALL_TIMEOUT))?;
-        connection.token =
-            Some(Box::pin(browser::log_in(&client, &args.callback_host, args.callback_port)).await?);
+        connection.token = Some(
+            Box::pin(browser::log_in(
+                &client,
+                out.format,
+                &args.callback_host,
+                args.callback_port,
+            ))
+            .await?,
+        );
     }
     connection.load_token_file()?;
     if connection.token.is_none() && needs_token {
@@ -134,13 +141,13 @@ fn prompt_for_token() -> Result<AccessToken, Failure> {
         let mut silent = settings.clone();
         silent.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Now, &silent).map_err(std::io::Error::from)?;
-        write!(std::io::stderr(), "API token: ")?;
+        stderr::prompt("API token: ");
     }
     let mut line = String::new();
     let read = stdin.read_line(&mut line);
     if let Some(settings) = &terminal {
         tcsetattr(&stdin, OptionalActions::Now, settings).map_err(std::io::Error::from)?;
-        note("");
+        stderr::prompt("\n");
     }
     read?;
     parse_token(&line, "standard input").map_err(|failure| {

@@ -25,7 +25,8 @@ fn existing_volume_is_not_reported_as_created() {
     let statement = "volume db1 already exists (since 2026-01-01 00:00:00Z); nothing was copied or changed\n";
     assert_eq!(out(&output), statement);
     let output = storctl(&fake.url, "volume create db1 1Gi -o json");
-    assert_eq!(err(&output), format!("note: {statement}"));
+    let document: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+    assert_eq!(document["messages"][0], format!("note: {}", statement.trim_end()));
 
     fake.requests.lock().unwrap().clear();
     let output = storctl(&fake.url, "volume create db1 1Gi --if-exists fail");
@@ -172,4 +173,27 @@ fn json_failure_is_one_document_on_standard_error() {
         "{}",
         err(&yaml)
     );
+}
+
+#[test]
+fn warning_is_part_of_the_one_document_on_standard_error() {
+    let consequences = [serde_json::json!({"kind": "deletes-data", "message": "Data is lost."})];
+    let plan = serde_json::json!({"steps": [], "placement": [], "consequences": consequences});
+    for (response, status) in [(not_found(), 3), (volume_response(VolumeState::Healthy), 0)] {
+        let fake = fake(vec![
+            volume_response(VolumeState::Healthy),
+            (200, plan.to_string()),
+            response,
+        ]);
+        let output = storctl(&fake.url, "volume rename db0 db1 -o json");
+        assert_eq!(output.status.code(), Some(status), "{}", err(&output));
+        let document: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert_eq!(document["exit_status"], status);
+        assert_eq!(
+            document["messages"],
+            serde_json::json!(["warning: Data is lost."])
+        );
+        assert_eq!(document["title"].is_string(), status != 0);
+        assert!(!out(&output).contains("Data is lost."));
+    }
 }

@@ -1,6 +1,5 @@
 //! How a [`Failure`] is printed on standard error: as text, or as one JSON or YAML document.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use anstyle::{AnsiColor, Style};
@@ -9,7 +8,7 @@ use stor_api::objects::PlacementVerdict;
 use stor_input::text::printable;
 
 use super::table::{Cell, Column, Table, Tone};
-use super::{Format, json, yaml};
+use super::{Format, stderr};
 use crate::error::{Exit, Failure};
 
 /// Machine-readable form of a failure: the API's problem document if a controller rejected the request, and
@@ -70,14 +69,10 @@ impl Failure {
 
     /// Prints the failure to standard error in the requested format and returns the exit status.
     pub fn report(&self, format: Format) -> ExitCode {
-        let text = match format {
-            Format::Table | Format::Name => self.render(),
-            // Serializing the document cannot fail in practice; fall back to text if it does.
-            Format::Json => json(&self.document()).map_or_else(|_| self.render(), |text| text + "\n"),
-            Format::Yaml => yaml(&self.document()).unwrap_or_else(|_| self.render()),
-        };
-        if !self.quiet && anstream::stderr().write_all(text.as_bytes()).is_err() {
-            // Standard error is closed. The exit status still reports the failure.
+        match format {
+            _ if self.quiet => stderr::flush(format, Some(self.exit as u8)),
+            Format::Table | Format::Name => stderr::write(&self.render()),
+            Format::Json | Format::Yaml => stderr::report(format, &self.document()),
         }
         ExitCode::from(self.exit as u8)
     }

@@ -8,6 +8,7 @@ pub mod missing;
 pub mod progress;
 pub mod selection;
 mod sort;
+pub mod stderr;
 pub mod table;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -23,6 +24,7 @@ use stor_input::text::printable;
 use crate::error::Failure;
 use failure::placement_table;
 use selection::Selection;
+pub use stderr::note;
 use table::Table;
 
 /// What a backup or an export has if no checksum covers some of its data.
@@ -298,13 +300,6 @@ pub fn print(text: &str) -> Result<(), Failure> {
     out.write_all(text.as_bytes())?;
     out.flush()?;
     Ok(())
-}
-
-/// Writes one line to standard error.
-pub fn note(text: &str) {
-    if writeln!(anstream::stderr(), "{text}").is_err() {
-        // Standard error is closed. The result is still available from standard output and the exit status.
-    }
 }
 
 /// Returns the terminal width in columns, if standard output is a terminal.

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::connection::parse_token;
 use crate::error::Failure;
-use crate::output::note;
+use crate::output::{Format, note, stderr};
 
 /// Time that the user has to log in.
 const LOGIN_TIMEOUT: Duration = Duration::from_mins(10);
@@ -26,7 +26,12 @@ const MAX_CONNECTIONS: usize = 16;
 const RESPONSE: &[u8] = b"HTTP/1.0 200 OK\r\nContent-Type: text/plain\r\n\r\nClose this page. storctl shows the result of the login.\n";
 
 /// Returns the secret of a new session.
-pub(super) async fn log_in(client: &Client, host: &str, port: u16) -> Result<AccessToken, Failure> {
+pub(super) async fn log_in(
+    client: &Client,
+    format: Format,
+    host: &str,
+    port: u16,
+) -> Result<AccessToken, Failure> {
     let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(|error| {
         Failure::failed(format!("cannot listen on port {port}: {error}"))
             .help("choose another one that the provider allows with --callback-port")
@@ -41,6 +46,8 @@ pub(super) async fn log_in(client: &Client, host: &str, port: u16) -> Result<Acc
         .unwrap_or_default();
     note("Open this page in a browser on this machine:");
     note(&printable(&url));
+    // The command cannot end before the user has seen the URL.
+    stderr::flush(format, None);
     let state = url
         .split(['?', '&'])
         .find(|pair| pair.starts_with("state="))

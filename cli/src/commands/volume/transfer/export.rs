@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::key_file::KeyFile;
 use crate::output::image_file::{ImageFile, warn_of_extension, write_failure};
-use crate::output::{self, json, note, yaml};
+use crate::output::{self, note, stderr};
 use crate::{parse, snapshot_name};
 
 /// Arguments of `volume export`.
@@ -162,12 +162,10 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         return context.out.object(&done, |_| text);
     }
     // Standard output may be the image, also under a name such as /dev/stdout.
-    let text = match context.out.format {
-        output::Format::Json => json(&done)?,
-        output::Format::Yaml => yaml(&done)?,
-        output::Format::Table | output::Format::Name => text,
-    };
-    text.lines().for_each(note);
+    match context.out.format {
+        output::Format::Json | output::Format::Yaml => stderr::report(context.out.format, &done),
+        output::Format::Table | output::Format::Name => text.lines().for_each(note),
+    }
     Ok(())
 }
 
