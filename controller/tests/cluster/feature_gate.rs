@@ -18,9 +18,11 @@ use crate::controllers::setup_options;
 const FIRST_RELEASE: &str = include_str!("../../../tests/fixtures/0.1.0/messages/commands.jsonl");
 const SECOND_RELEASE: &str = include_str!("../../../tests/fixtures/0.2.0/messages/commands.jsonl");
 const THIRD_RELEASE: &str = include_str!("../../../tests/fixtures/0.3.0/messages/commands.jsonl");
-/// The feature versions of the releases 0.2.0 and 0.3.0.
+const FOURTH_RELEASE: &str = include_str!("../../../tests/fixtures/0.4.0/messages/commands.jsonl");
+/// The feature versions of the releases 0.2.0, 0.3.0 and 0.4.0.
 const SECOND_VERSION: u32 = 11;
 const THIRD_VERSION: u32 = 17;
+const FOURTH_VERSION: u32 = 22;
 
 fn actions(log: &str) -> Vec<Action> {
     log.lines()
@@ -75,6 +77,7 @@ fn command_needs_a_newer_version_than_the_releases_that_lack_it() {
     for (older, older_version, newer, newer_version) in [
         (FIRST_RELEASE, 0, SECOND_RELEASE, SECOND_VERSION),
         (SECOND_RELEASE, SECOND_VERSION, THIRD_RELEASE, THIRD_VERSION),
+        (THIRD_RELEASE, THIRD_VERSION, FOURTH_RELEASE, FOURTH_VERSION),
     ] {
         let older = actions(older);
         for action in actions(newer) {
@@ -100,6 +103,7 @@ async fn command_that_is_one_version_early_leaves_the_log_unchanged() {
     let all = [
         actions(SECOND_RELEASE),
         actions(THIRD_RELEASE),
+        actions(FOURTH_RELEASE),
         with_newer_field(),
     ]
     .concat();

@@ -8,14 +8,16 @@ use stor_api::objects::Limits;
 use super::export::Record;
 use super::parameters::{Attributes, Parameters, freeze, remote};
 
-const RELEASED: [&str; 3] = [
+const RELEASED: [&str; 4] = [
     include_str!("../../../tests/fixtures/0.1.0/interfaces/csi-parameters.txt"),
     include_str!("../../../tests/fixtures/0.2.0/interfaces/csi-parameters.txt"),
     include_str!("../../../tests/fixtures/0.3.0/interfaces/csi-parameters.txt"),
+    include_str!("../../../tests/fixtures/0.4.0/interfaces/csi-parameters.txt"),
 ];
-const RELEASED_EXPORTS: [&str; 1] = [include_str!(
-    "../../../tests/fixtures/0.3.0/messages/nfs-export.jsonl"
-)];
+const RELEASED_EXPORTS: [&str; 2] = [
+    include_str!("../../../tests/fixtures/0.3.0/messages/nfs-export.jsonl"),
+    include_str!("../../../tests/fixtures/0.4.0/messages/nfs-export.jsonl"),
+];
 
 #[test]
 fn every_released_parameter_has_an_effect() {

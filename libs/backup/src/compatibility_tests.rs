@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use uuid::Uuid;
 
 use crate::history::HistoryQuery;
-use crate::lineage::{Marker, rival, tips};
+use crate::lineage::{Branch, Marker, rival, tips};
+use crate::site::{Claim, Exchange};
 use crate::tests::harness::{Image, Snapshot, files, scratch, settings};
 use crate::tests::overwrite::Existing;
 use crate::{CHUNK_SIZE, Patience, Query, Repository};
@@ -74,11 +76,17 @@ async fn format_1_is_restored_overwritten_continued_and_deleted() {
     }
 }
 
-/// Release 0.3.0 wrote it: a group of two volumes has one run, is demoted, is promoted in another cluster,
-/// and has two runs there.
+/// Release 0.3.0 wrote `mirrored`, and 0.4.0 `sites`. In both, a group of two volumes has one run, is demoted,
+/// is promoted in another cluster, and has two runs there.
 #[tokio::test]
 async fn mirror_records_keep_their_encoding_and_lineage() {
-    let (copy, repository) = open_copy("mirrored", None).await;
+    for name in ["mirrored", "sites"] {
+        check_mirror_records(name).await;
+    }
+}
+
+async fn check_mirror_records(name: &str) {
+    let (copy, repository) = open_copy(name, None).await;
     let query = Query {
         limit: 100,
         ..Query::default()
@@ -114,5 +122,31 @@ async fn mirror_records_keep_their_encoding_and_lineage() {
         let newest = tips(&history)[0];
         assert!(newest.descends_from(&record.description));
         assert_eq!(rival(newest, &history), None);
+    }
+}
+
+#[tokio::test]
+async fn site_files_keep_their_encoding_and_claims_their_holder() {
+    let (copy, repository) = open_copy("sites", None).await;
+    let sites = repository.exchange(&Exchange::default()).await.unwrap().others;
+    assert_eq!(sites.len(), 2);
+    for site in &sites {
+        let released = fs::read(copy.path().join(format!("sites/{}.json", site.cluster))).unwrap();
+        assert_eq!(serde_json::to_vec(site).unwrap(), released);
+    }
+
+    // The primary has claimed the original branch of each volume.
+    let primary = sites.iter().find(|site| !site.groups.is_empty()).unwrap();
+    let former = sites.iter().find(|site| site.standbys.len() == 2).unwrap();
+    let branch = Branch {
+        generation: 0,
+        cluster: Uuid::nil(),
+    };
+    for &volume in former.standbys.keys() {
+        let claim = Claim {
+            cluster: Uuid::max(),
+            branches: [(volume, branch)].into(),
+        };
+        assert_eq!(repository.claim(&claim).await.unwrap(), primary.cluster);
     }
 }

@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-const RELEASED: [&str; 1] = ["../tests/fixtures/0.3.0/state/target.json"];
+const RELEASED: [&str; 2] = [
+    "../tests/fixtures/0.3.0/state/target.json",
+    "../tests/fixtures/0.4.0/state/target.json",
+];
 
 #[test]
 fn the_record_of_a_target_is_read_and_encoded_as_released() {

@@ -25,16 +25,18 @@ pub(crate) enum Release {
     V0_1,
     V0_2,
     V0_3,
+    V0_4,
 }
 
 impl Release {
-    const ALL: [Self; 3] = [Self::V0_1, Self::V0_2, Self::V0_3];
+    const ALL: [Self; 4] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4];
 
     fn version(self) -> &'static str {
         match self {
             Self::V0_1 => "0.1.0",
             Self::V0_2 => "0.2.0",
             Self::V0_3 => "0.3.0",
+            Self::V0_4 => "0.4.0",
         }
     }
 

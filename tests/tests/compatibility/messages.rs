@@ -46,7 +46,9 @@ fn catalogue_rows_are_unchanged() -> anyhow::Result<()> {
     round_trip_since::<stor_catalogue::pool::PoolErrors>(Release::V0_3, "row-pool-errors")?;
     round_trip_since::<stor_catalogue::mirror::Mirror>(Release::V0_3, "row-mirror")?;
     round_trip_since::<stor_catalogue::volume::RestoreState>(Release::V0_3, "row-restore")?;
-    round_trip_since::<stor_catalogue::target::Target>(Release::V0_3, "row-target")
+    round_trip_since::<stor_catalogue::target::Target>(Release::V0_3, "row-target")?;
+    round_trip_since::<stor_catalogue::mirror::MirrorGroup>(Release::V0_4, "row-mirror-group")?;
+    round_trip_since::<stor_catalogue::volume::Trash>(Release::V0_4, "row-trash")
 }
 
 #[test]

@@ -96,6 +96,11 @@ fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
         check_damage(cluster)?;
         check_standbys(cluster)?;
     }
+    if cluster.release >= Release::V0_4 {
+        check_mirror_group(cluster)?;
+        check_trash(cluster)?;
+        check_renamed_volume(cluster)?;
+    }
     check_tokens(cluster)?;
     // `clone` was attached when the old cluster stopped. The others were not.
     for volume in ["clone", "acme-data", "db"] {
@@ -194,6 +199,44 @@ fn check_standbys(cluster: &OldCluster) -> anyhow::Result<()> {
         check_volume(cluster, &drill, &format!("{volume}@applied"))?;
     }
     Ok(())
+}
+
+fn check_mirror_group(cluster: &OldCluster) -> anyhow::Result<()> {
+    fixture::check_objects(&cluster.release.text("rest.json")?, |path| {
+        Ok(serde_json::from_str(&cluster.get(path)?)?)
+    })
+}
+
+/// The deleted volume returns with its snapshot. Only a restore keeps it without a time limit.
+fn check_trash(cluster: &OldCluster) -> anyhow::Result<()> {
+    let trash = cluster.retry(&["volume", "list", "--deleted"])?;
+    let expires = trash.pointer("/items/0/deleted/expires");
+    ensure!(expires.is_none() == cluster.is_restored, "{trash}");
+    cluster.retry(&["volume", "undelete", "trashed"])?;
+    check_volume(cluster, "trashed", "trashed")?;
+    cluster.retry(&[
+        "volume",
+        "create",
+        "from-trashed",
+        "--from-snapshot",
+        "trashed@first",
+    ])?;
+    check_volume(cluster, "from-trashed", "trashed")
+}
+
+/// The volume was backed up as `draft`, and the backup has followed it to its new name.
+fn check_renamed_volume(cluster: &OldCluster) -> anyhow::Result<()> {
+    check_volume(cluster, "renamed", "draft")?;
+    cluster.retry(&[
+        "backup",
+        "restore",
+        "renamed@first",
+        "--remote",
+        "nas",
+        "--as",
+        "from-draft",
+    ])?;
+    check_volume(cluster, "from-draft", "draft")
 }
 
 /// A volume from before 0.3.0 has no checksums until it is converted. Its old snapshots stay usable.
