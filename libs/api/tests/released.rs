@@ -1,4 +1,4 @@
-//! The public items of the releases 0.2.0 and 0.3.0, used as strictly as another program may use them.
+//! The public items of the releases 0.2.0 to 0.4.0, used as strictly as another program may use them.
 //!
 //! The compiler is the check. If this file does not compile, a change breaks such programs: change the crate,
 //! not the lists. New data needs a new type, or one that is `#[non_exhaustive]`. The types of fields and
@@ -55,22 +55,23 @@ mod backup {
 mod calls {
     use stor_api::calls::{
         self as api, BackupRef, Call, Method, accept_lost_sectors, acknowledge_scrub, adopt_volume, attach,
-        cancel_backup_job, cancel_rebalance, cancel_resize, cancel_scrub, change_class, change_pool,
-        change_remote, change_schedule, change_target, change_tenant, change_volume, check_node,
+        cancel_backup_job, cancel_rebalance, cancel_resize, cancel_scrub, change_class, change_mappings,
+        change_pool, change_remote, change_schedule, change_target, change_tenant, change_volume, check_node,
         clear_pool_errors, clone_volume, create_backup, create_class, create_join_token, create_mirror,
-        create_node, create_pool, create_remote, create_replica, create_schedule, create_snapshots,
-        create_target, create_tenant, create_token, create_volume, create_webhook, delete_annotation,
-        delete_backup, delete_class, delete_mirror, delete_node, delete_oidc, delete_pool, delete_remote,
-        delete_replica, delete_schedule, delete_session, delete_sessions_of, delete_snapshot, delete_target,
-        delete_tenant, delete_token, delete_volume, delete_volume_and_snapshots, delete_webhook,
-        demote_mirrors, detach, drain_node, drop_former_authority, finish_import, log_in, log_out, lose_node,
-        move_target, oidc, open_console_session, promote_mirrors, rejoin_mirrors, rekey_volume,
-        remove_controller, remove_orphans, renew_token, replace_pool, request_snapshots, restore,
-        restore_backup, restore_backup_into, resync_now, retire_volume, roll_back, roll_back_engines,
-        run_schedule, scrub, set_annotation, set_checksums, set_class_ceiling, set_cordoned, set_oidc,
-        set_protected, set_replica_count, set_tenant_ceiling, start_export, start_import, start_rebalance,
-        succeed_authority, tenant_join_token, test_webhook, transfer_leader, undo_roll_back, undrain_node,
-        update_node, upgrade_engines, verify_backup,
+        create_mirror_group, create_node, create_pool, create_remote, create_replica, create_schedule,
+        create_snapshots, create_target, create_tenant, create_token, create_volume, create_webhook,
+        delete_annotation, delete_backup, delete_class, delete_mirror, delete_mirror_group, delete_node,
+        delete_oidc, delete_pool, delete_remote, delete_replica, delete_schedule, delete_session,
+        delete_sessions_of, delete_snapshot, delete_target, delete_tenant, delete_token, delete_volume,
+        delete_volume_and_snapshots, delete_webhook, demote_mirrors, detach, drain_node, drill,
+        drop_former_authority, finish_import, force_demote_mirrors, log_in, log_out, lose_node, move_target,
+        oidc, oidc_client, open_console_session, promote_mirrors, purge_volume, rejoin_mirrors, rekey_volume,
+        remove_controller, remove_orphans, rename_volume, renew_token, replace_pool, request_snapshots,
+        restore, restore_backup, restore_backup_into, restore_backup_with, resync_now, retire_volume,
+        roll_back, roll_back_engines, run_schedule, scrub, set_annotation, set_checksums, set_class_ceiling,
+        set_cordoned, set_oidc, set_protected, set_replica_count, set_tenant_ceiling, start_export,
+        start_import, start_rebalance, succeed_authority, tenant_join_token, test_webhook, transfer_leader,
+        undelete_volume, undo_roll_back, undrain_node, update_node, upgrade_engines, verify_backup,
     };
 
     structs! {
@@ -81,6 +82,7 @@ mod calls {
     const _: fn(Call<()>, &u8) -> Call<()> = Call::body;
     const _: fn(Call<()>) -> Call<u8> = Call::returning;
     const _: fn(Call<()>) -> Call<stor_api::objects::Plan> = Call::dry_run;
+    const _: fn(Call<()>) -> Call<stor_api::objects::PlanDetails> = Call::plan;
     const _: fn(&Call<()>, &[u8]) -> serde_json::Result<()> = Call::decode;
 }
 
@@ -137,23 +139,25 @@ mod client {
             create_snapshots, create_tenant, create_token, create_token_with, create_volume,
             create_volume_with, delete_backup, delete_class, delete_node, delete_pool, delete_remote,
             delete_replica, delete_schedule, delete_snapshot, delete_tenant, delete_token, delete_volume,
-            describe_backup, detach, differences, disks, drain_node, drop_former_authority, end_transfer,
-            engine_rollout, engines, events, finish_import, follow_events, io, lose_node, mirror, mirrors,
-            mounts, new, node, node_with_details, nodes, nodes_with_details, ok_to_stop, orphans, per_url,
-            plan, plan_adoption, plan_backup, plan_backup_deletion, plan_backup_job_cancellation,
-            plan_backup_restore, plan_backup_verification, plan_class, plan_class_change, plan_cordoned,
-            plan_engine_rollback, plan_engine_upgrade, plan_export, plan_import, plan_node_update, plan_rekey,
-            plan_remote, plan_remote_change, plan_remote_deletion, plan_replica_count, plan_schedule,
+            deleted_volume, deleted_volumes, describe_backup, detach, differences, disks, drain_node,
+            drop_former_authority, end_transfer, engine_rollout, engines, events, finish_import,
+            follow_events, io, lose_node, mirror, mirror_groups, mirrors, mounts, new, node,
+            node_with_details, nodes, nodes_with_details, ok_to_stop, orphans, per_url, plan, plan_adoption,
+            plan_backup, plan_backup_deletion, plan_backup_job_cancellation, plan_backup_restore,
+            plan_backup_verification, plan_class, plan_class_change, plan_cordoned, plan_engine_rollback,
+            plan_engine_upgrade, plan_export, plan_import, plan_node_update, plan_rekey, plan_remote,
+            plan_remote_change, plan_remote_deletion, plan_replica_count, plan_schedule,
             plan_schedule_deletion, plan_token, plan_volume, pool, pool_details, pools, pools_with_details,
             read_chunk, rebalance, rekey_volume, remote, remotes, remove_controller, remove_orphans,
             renew_token, renew_transfer, replace_pool, replicas, restore, restore_backup, retire_volume,
             roll_back, roll_back_engines, schedule, schedules, scrub, sessions, set_cordoned,
             set_replica_count, snapshot, snapshot_blocks, snapshot_details, snapshots, snapshots_with_details,
             start_export, start_import, start_rebalance, status, succeed_authority, target, target_secrets,
-            targets, tenant, tenant_details, tenant_join_token, tenants, tenants_details, tokens,
-            tokens_with_details, tombstones, transfer_leader, undo_roll_back, undrain_node, update_node,
-            upgrade_engines, urls, verify_backup, volume, volume_details, volume_metrics, volumes,
-            volumes_with_details, volumes_without_backup, webhooks, with_timeout, with_token, write_chunk
+            targets, targets_matching, tenant, tenant_details, tenant_join_token, tenants, tenants_details,
+            tokens, tokens_with_details, tombstones, transfer_leader, undo_roll_back, undrain_node,
+            update_node, upgrade_engines, urls, verify_backup, volume, volume_details, volume_metrics,
+            volumes, volumes_with_details, volumes_without_backup, webhooks, with_timeout, with_token,
+            write_chunk
         }
         Error { problem }
         EventStream { next }
@@ -167,6 +171,7 @@ mod client {
 mod kubernetes {
     use stor_api::kubernetes::{
         ACCESS_MODES, BLOCK, CLAIM, DRIVER, FILE_SYSTEM, MOUNT_OPTIONS, NAMESPACE, UNKNOWN, VOLUME,
+        claim_of_copy, has_claim,
     };
 }
 
@@ -219,7 +224,8 @@ mod name_linstor {
 mod objects {
     use stor_api::objects::{
         self as api, CATALOGUE_VOLUME, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE,
-        DEFAULT_SILENCE_TIMEOUT_MS, LOCALITY_PROPERTY, SCHEDULE_PROPERTY,
+        DEFAULT_SILENCE_TIMEOUT_MS, KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, SCHEDULE_PROPERTY,
+        is_linstor_definition,
     };
 
     structs! {
@@ -240,37 +246,42 @@ mod objects {
         }
         BackupJob {
             id, kind, state, remote, volume, name, target, in_place, snapshot, tenant, schedule, nodes,
-            done_bytes, total_bytes, read_bytes, uploaded_bytes, downloaded_bytes, reason, created, finished,
-            ..
+            done_bytes, total_bytes, read_bytes, uploaded_bytes, downloaded_bytes, unverified, reason,
+            created, finished, ..
         }
         BackupSpec { volume, name, full, .. }
         CatalogueInfo { cluster_id, history, generation, restored, applied }
         Check { code, severity, message, objects, remedy }
         ChecksumChange { checksums, .. }
         ChecksumStatus {
-            state, percent, unconfirmed_bytes, reason, lost_offsets, repaired_from_last_copy,
-            snapshots_pending, snapshots_repaired, snapshots_unverified, damaged_snapshots, ..
+            state, percent, unconfirmed_bytes, reason, lost_offsets, damaged_replicas,
+            repaired_from_last_copy, snapshots_pending, snapshots_repaired, snapshots_unverified,
+            damaged_snapshots, ..
         }
         Class { spec, volumes, revision }
         ClassChange {
             replicas, pool, tags, transport, spread, together, scrub_days, sector_size, silence_timeout_ms,
-            request_timeout_ms, checksums, locality, ..
+            request_timeout_ms, checksums, locality, keep_deleted_seconds, ..
         }
         ClassDetails { spec, ceiling, volumes, revision, .. }
         ClassRequest {
             name, replicas, pool, tags, transport, spread, together, scrub_days, sector_size,
-            silence_timeout_ms, request_timeout_ms, locality, checksums, ..
+            silence_timeout_ms, request_timeout_ms, locality, checksums, keep_deleted_seconds, ..
         }
         ClassSpec { name, replicas, pool, tags, transport, spread, together, scrub_days }
         ClusterHistory { io, pools, .. }
+        Consequence { kind, message, volumes, .. }
         Controller { name, id, api_address, peer_address, role, online, lag }
         Counters {
             reads, read_bytes, writes, written_bytes, flushes, resynced_bytes, repaired_bytes, snapshots,
             held_last_us, held_longest_us, held_p99_us
         }
         DamagedSnapshot { name, node, sectors, offsets, .. }
+        DeletedVolume { name, time, expires, .. }
         Deletion { name, id, left_behind }
         Disk { node, path, size_bytes, model, serial, rotational, in_use, wipeable, version }
+        Drill { volumes, data_time, manifests, warnings, .. }
+        DrillSpec { group, suffix, .. }
         Engine { volume, node, version, build, outdated, can_roll_back, reason, .. }
         EngineIssue { volume, node, reason, .. }
         EngineRollbackSpec { volumes, node, .. }
@@ -296,14 +307,18 @@ mod objects {
         Login { url, secret, session, .. }
         LoginMethods { oidc, .. }
         LoginRequest { verifier, redirect_uri, response, console, .. }
+        MappingsChange { map, unmap, .. }
         Mirror {
             name, remote, source, volume_id, tenant, state, generation, size_bytes, encrypted, properties,
             backup, data_time, snapshot, diverged_snapshot, group, max_age_seconds, behind, job, conflict,
             reason, warnings, created, ..
         }
+        MirrorGroup { name, id, remote, primary_cluster, creates_standbys, members, differences, created, .. }
+        MirrorGroupMember { name, volume_id, exists, reason, .. }
+        MirrorGroupSpec { name, remote, class, replicas, max_age_seconds, .. }
         MirrorSpec { name, remote, source, tenant, class, replicas, max_age_seconds, .. }
         MirrorSwitch { names, all, tenant, group, selector, remote, successor, .. }
-        MirrorsSwitched { mirrors, .. }
+        MirrorsSwitched { mirrors, warnings, .. }
         Mount { node, path, filesystem, capacity_bytes, free_bytes }
         NamedIo { name, rates, .. }
         NewToken { name, role, token, expires_at }
@@ -320,6 +335,7 @@ mod objects {
         NodeFinding { check, subject, result, message, remedy, .. }
         NodeSpec { name, address, kind, properties, tenant }
         NodeUpdate { properties, address, .. }
+        OidcClient { has_secret, .. }
         OidcSettings {
             issuer, client_id, client_secret, ca_certificates, scopes, groups_claim, name_claim,
             session_seconds, mappings, ..
@@ -330,6 +346,7 @@ mod objects {
         PlacementRules { pool, tags, spread, together, .. }
         PlacementVerdict { node, pool, chosen, reason }
         Plan { steps, placement }
+        PlanDetails { plan, consequences, notes, .. }
         Pool {
             name, node, node_properties, kind, dir, devices, tags, state, error, filesystem, capacity_bytes,
             free_bytes, metadata_capacity_bytes, metadata_used_bytes, promised_bytes, overprovision,
@@ -360,7 +377,8 @@ mod objects {
         ReplicaSpec { node, pool, replaces }
         RestoreInto { volume, .. }
         RestoreRequest {
-            name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync, nodes, ..
+            name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync, nodes, properties,
+            ..
         }
         RestoreSpec { name, size_bytes, class, replicas, pool, tags, spread, together, min_in_sync }
         Schedule {
@@ -385,7 +403,7 @@ mod objects {
         }
         ScrubSpec { check_only, prefer, bytes_per_second }
         Secret { 0: value }
-        Session { id, user, role, tenant, kind, created, expires_at, .. }
+        Session { id, user, role, tenant, kind, created, expires_at, unverified_email, .. }
         Snapshot {
             volume, name, id, size_bytes, state, reason, created, group, copies, wanted_copies, revision
         }
@@ -417,7 +435,7 @@ mod objects {
         TenantDetails { tenant, ceiling, .. }
         TenantSpec { name, pools, quota_bytes, quota_volumes, quota_snapshots }
         Token { name, role, created, expires_at, tenant, revision }
-        TokenDetails { token, networks, .. }
+        TokenDetails { token, networks, creator, .. }
         TokenRenewed { fingerprint }
         TokenRequest { name, role, days, tenant, nonce, networks, .. }
         TokenSpec { name, role, days, tenant, nonce }
@@ -435,18 +453,20 @@ mod objects {
         VolumeDetails {
             volume, sector_size, encrypted, wrapped_key, open_on, idle_on, offline_running, offline_writing,
             offline_unused, growing_on, retired, protected, checksums, locality, last_backup, schedules,
-            standby, restore_incomplete, effective_limits, rules, ..
+            standby, restore_incomplete, effective_limits, rules, outdated_rules, target, deleted,
+            former_names, ..
         }
+        VolumeName { name, .. }
         VolumeRequest {
             name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant,
-            sector_size, wrapped_key, nodes, checksums, ..
+            sector_size, wrapped_key, nodes, checksums, properties, ..
         }
         VolumeSpec {
             name, size_bytes, class, replicas, pool, tags, spread, together, near, min_in_sync, tenant
         }
-        Webhook { name, origin, min_severity, last_delivery, revision, .. }
-        WebhookDelivery { time, delivered, result, .. }
-        WebhookSpec { name, url, secret, min_severity, ca_certificates, .. }
+        Webhook { name, origin, min_severity, format, last_delivery, revision, .. }
+        WebhookDelivery { time, delivered, result, failures, .. }
+        WebhookSpec { name, url, secret, min_severity, ca_certificates, format, .. }
     }
 
     enums! {
@@ -457,6 +477,10 @@ mod objects {
         CheckResult { Passed, Warning, TooOld, Offline, Failed; _ }
         ChecksumState { Off, Converting, On; _ }
         Checksums { On, Off; _ }
+        ConsequenceKind {
+            DeletesData, LowersRedundancy, ReducesBackups, InterruptsIo, LeavesVolumesBehind, AlreadyExists,
+            Other; _
+        }
         ControllerRole { Leader, Follower, Learner }
         EngineRolloutState { None, Canary, Soak, Upgrading, RollingBack, Upgraded, RolledBack; _ }
         Health { Ok, Warn, Err }
@@ -479,6 +503,7 @@ mod objects {
         TokenRole { Tenant, Viewer, Operator, Admin }
         TombstoneState { Removing, Offline, Failed }
         VolumeState { Creating, Healthy, Degraded, Unknown, Suspended, Failed, CatalogueBehind, Deleting }
+        WebhookFormat { Standard, Text, Teams; _ }
     }
 
     members! {
@@ -486,6 +511,7 @@ mod objects {
         BackupJobState { is_finished, word }
         Checksums { is_on }
         ClassChange { apply_to }
+        ConsequenceKind { RISKS, word }
         EngineIssue { new }
         EngineRollout { progress }
         GroupMapping { new }
@@ -496,24 +522,27 @@ mod objects {
         Mirror { manifests }
         MirrorState { word }
         NodeCheck { new }
+        PlanDetails { append, new, risks }
         ReplicaCountChange { new }
         RestoreRequest { into_parts }
         Schedule { describe_retention, effective_state }
         ScheduleFailure { new }
         ScheduleState { word }
+        Session { label }
         SnapshotDetails { new }
         SnapshotFreeze { describe }
         SnapshotsRequest { new }
         StopCheck { new }
         StopObstacle { new }
-        Target { connect_commands }
+        Target { connect_advice, connect_commands }
         TargetProtocol { port, word }
         TargetState { ALL, word }
         TenantDetails { new }
         TokenDetails { new }
         TokenRole { word }
-        VolumeDetails { attach_obstacle, new }
+        VolumeDetails { attach_obstacle, manifests, new }
         Webhook { new }
+        WebhookFormat { is_standard }
     }
 
     // A function with an `impl Trait` parameter can be named only with its types.
@@ -522,6 +551,7 @@ mod objects {
     const _: fn(String, String) -> api::ScheduleSpec = api::ScheduleSpec::new;
     const _: fn(&str, &str, String) -> api::NodeFinding = api::NodeFinding::passed;
     const _: fn(&str, &str, api::CheckResult, String, String) -> api::NodeFinding = api::NodeFinding::new;
+    const _: fn(api::ConsequenceKind, String) -> api::Consequence = api::ConsequenceKind::because;
 }
 
 mod problem {
@@ -532,7 +562,7 @@ mod problem {
     }
 
     members! {
-        Problem { code }
+        Problem { code, needs_upgrade }
     }
 }
 
@@ -542,7 +572,8 @@ mod satellite_command {
 
 mod size {
     use stor_api::size::{
-        self as api, BLOCK, MAX_VOLUME, MIN_VOLUME, check_volume, format, parse, parse_rate, parse_sector,
+        self as api, BLOCK, MAX_VOLUME, MIN_PLAUSIBLE_BANDWIDTH, MIN_VOLUME, check_volume, format, parse,
+        parse_rate, parse_sector,
     };
 
     enums! {
@@ -566,7 +597,7 @@ mod transfer {
         ImportSummary { checksum, image_bytes, .. }
         Transfer {
             id, state, reason, volume, snapshot, size_bytes, sector_size, wrapped_key, image_bytes,
-            image_checksum, verified_bytes, ..
+            image_checksum, verified_bytes, unverified, ..
         }
     }
 
