@@ -88,8 +88,23 @@ fn cluster_of_0_3_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()>
 }
 
 #[test]
+fn cluster_of_0_4_0_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
+    upgrade(&Release {
+        version: "0.4.0",
+        reported_version: "0.4.0",
+        feature_version: feature_version::ADOPTED_KEYS,
+        satellite_features: 0xf0f_ff01,
+    })
+}
+
+#[test]
 fn released_clients_work_beside_an_api_certificate() -> anyhow::Result<()> {
-    let releases = [programs("0.1.0")?, programs("0.2.0")?, programs("0.3.0")?];
+    let releases = [
+        programs("0.1.0")?,
+        programs("0.2.0")?,
+        programs("0.3.0")?,
+        programs("0.4.0")?,
+    ];
     cluster::with(|cluster| {
         certificate::install(cluster)?;
         releases
