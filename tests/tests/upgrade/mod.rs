@@ -4,6 +4,7 @@
 
 mod canary;
 mod release;
+mod scripts;
 mod sites;
 
 use anyhow::ensure;
