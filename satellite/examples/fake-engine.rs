@@ -125,6 +125,7 @@ impl Engine {
             scrub: None,
             faults: Vec::new(),
             io_wait_seconds: 0,
+            backlog: 0,
             resync_delays: Vec::new(),
             lost_offsets: Vec::new(),
             disputed_offset: None,

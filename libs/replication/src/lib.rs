@@ -3,8 +3,7 @@
 //! The crate contains two state machines, [`replica`] and [`engine`] (the single writer), the pure decision
 //! function of [`volume_row`], the [`wire`] format and the on-disk [`metadata_format`]. It has no I/O, clock
 //! or async runtime: a driver calls `step(now, event, &mut commands)` and executes the commands. The
-//! simulation and the daemons run the same code. The rules (R1 to R17, S1 to S7, G1 to G5, C1 to C5,
-//! K1 to K8) are in `docs/dev/replication.md`.
+//! simulation and the daemons run the same code. The rules are in `docs/dev/replication.md`.
 
 // Must be declared first, because the other modules use its macro.
 #[macro_use]
@@ -14,12 +13,14 @@ pub mod authorization;
 pub mod bitmap;
 pub mod body;
 pub mod checksum;
+pub mod congestion;
 pub mod digest;
 pub mod engine;
 pub mod extents;
 pub mod ids;
 pub mod latency;
 pub mod metadata_format;
+pub mod pool_queue;
 pub mod range;
 mod reader;
 pub mod replica;

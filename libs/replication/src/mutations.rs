@@ -254,6 +254,12 @@ mod list {
         SlotNotNeeded "G5" "a resync copies without a slot of the target's node";
         SlowLeavesOne "G6" "a slow replica is removed although only one other is in sync";
         SlowStaysOut "G6" "a slow replica stays excluded when another replica fails";
+        JudgedByAge "L1" "a replica is removed for the age of a request, although it makes progress";
+        AnyCompletionIsProgress "L1" "a request that never ends is not found while others pass it";
+        WindowIgnored "L2" "every client request is sent at once, however slow the replica is";
+        LeaseBehindData "L2" "new requests keep the renewal of a lease from arriving in time";
+        VolumesShareOneTurn "L3" "a pool starts the requests of all volumes in the order of their arrival";
+        BackgroundEqual "L3" "background work gets as much of a pool as the clients";
         StopOpen "H1" "a stopping engine accepts new requests";
         StopTooEarly "H2" "a stopping engine does not wait for requests in flight";
         StopUnflushed "H3" "a shutdown declares all regions clean before its flush completes";

@@ -44,7 +44,7 @@ impl Counters for Status {
             directory.free_bytes = 0;
         }
         for pool in &mut self.pools {
-            (pool.free_bytes, pool.metadata_used_bytes) = (0, 0);
+            (pool.free_bytes, pool.metadata_used_bytes, pool.load) = (0, 0, None);
         }
         for job in &mut self.backup_jobs {
             job.done_bytes = 0;
@@ -75,7 +75,7 @@ impl Counters for SnapshotReplicaStatus {
 
 impl Counters for EngineStatus {
     fn clear_counters(&mut self) {
-        (self.counters, self.io_wait_seconds) = (None, 0);
+        (self.counters, self.io_wait_seconds, self.backlog) = (None, 0, 0);
         for delay in &mut self.resync_delays {
             delay.seconds = 0;
         }

@@ -30,9 +30,12 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 /// An engine with [`Features::HEARTBEAT`] reports at least this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// An engine abandons a handover if its requests in flight have not completed within this time. It is below the
-/// 5 s after which the nbd driver drops a connection.
+/// An engine abandons a handover if none of its requests in flight has completed for this time.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Completions extend a handover by at most this time. The agent needs a limit, because an engine that has abandoned
+/// the handover completes requests too.
+pub const MAX_DRAIN: Duration = Duration::from_mins(1);
 
 /// A set of control socket features. A bit is never reused. Release 0.1.0 has none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -374,6 +377,9 @@ pub struct Report {
     /// Age of the oldest unanswered client request.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_wait_seconds: u32,
+    /// The requests that have not started, if the replicas have been slower than the clients for some time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backlog: u32,
     /// Changes every [`HEARTBEAT`], so that a report is sent. Zero if the agent does not support that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat: u64,

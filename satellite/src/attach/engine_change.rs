@@ -15,7 +15,7 @@ pub(super) mod record;
 
 use std::time::Duration;
 
-use stor_satellite_control::engine_control::DRAIN_TIMEOUT;
+use stor_satellite_control::engine_control::{DRAIN_TIMEOUT, MAX_DRAIN};
 use tokio::time::Instant;
 
 use super::next_step::LONG_GRACE;
@@ -23,7 +23,7 @@ use crate::desired::Target;
 
 /// How long a change waits for an obstacle to pass, such as a snapshot or a short resync.
 pub(super) const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the old engine may take to start stopping.
+/// How long the old engine may go without progress before it starts stopping.
 const HANDOVER_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_mul(2);
 /// How long the engine of an upgrade may take to serve.
 const UPGRADE_START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,6 +55,8 @@ pub(super) struct Engine {
     pub is_target: bool,
     /// When it was started or adopted.
     pub since: Instant,
+    /// When it last reported that a request had completed.
+    pub progressed_at: Instant,
     /// It has served, and its device is connected.
     pub has_served: bool,
     /// It is serving now.
@@ -196,7 +198,8 @@ fn await_old_engine(facts: &Facts<'_>, engine: Engine, since: Option<Instant>, n
         HANDOVER_TIMEOUT
     };
     // An earlier agent may have asked the engine just before this one adopted it.
-    let deadline = since.unwrap_or(engine.since) + timeout;
+    let asked = since.unwrap_or(engine.since);
+    let deadline = asked.max(engine.progressed_at).min(asked + MAX_DRAIN) + timeout;
     if now < deadline {
         Step::Wait(Some(deadline))
     } else if engine.is_flushing {
@@ -208,10 +211,7 @@ fn await_old_engine(facts: &Facts<'_>, engine: Engine, since: Option<Instant>, n
     } else if facts.target == Target::Previous && engine.can_be_killed {
         Step::Kill
     } else {
-        Step::Impossible(format!(
-            "the engine's requests in flight did not complete within {} s",
-            DRAIN_TIMEOUT.as_secs()
-        ))
+        Step::Impossible("the engine's requests in flight did not complete in time".to_owned())
     }
 }
 

@@ -80,7 +80,7 @@ pub enum Engine {
         epoch: Epoch,
         /// The engine has reported that it is serving.
         serving: bool,
-        /// When the engine was asked to stop, or reported that it is stopping.
+        /// When the engine was asked to stop or reported that it is stopping, or its latest progress since then.
         stopping: Option<Instant>,
         /// The engine has reported that it is exiting, so there is no drain to wait for.
         ended: bool,
@@ -351,7 +351,7 @@ fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
 }
 
 /// Connects an nbd or ublk device, but not while I/O is waiting for replicas. The kernel would repeatedly
-/// time out the nbd connections and resend all requests each time.
+/// time out the connections of an nbd device that has several, and resend all requests each time.
 fn connect(facts: &Facts, now: Instant) -> Step {
     match facts.device {
         _ if !facts.ready => Step::Wait(None),

@@ -66,6 +66,8 @@ struct Running {
     since: Instant,
     served: bool,
     stopping: Option<Instant>,
+    /// When it last reported that a request had completed. The deadlines of a drain count from here.
+    progressed_at: Instant,
     ended: bool,
     /// See [`next_step::Engine::Running`].
     forwards: Option<u64>,

@@ -50,6 +50,7 @@ pub(crate) fn seeds_for(mutation: Mutation, count: u64) -> impl Iterator<Item = 
         "R5" if mutation == Mutation::AnyPromiseEndsGrace => simulation::WITH_TAKEOVERS,
         "R18" => simulation::WITH_TAKEOVERS,
         "G6" => simulation::WITH_SLOW_DISK,
+        rule if rule.starts_with('L') => simulation::WITH_OVERLOAD,
         rule if rule.starts_with('K') => simulation::WITH_CHECKSUMS,
         _ => 0,
     };

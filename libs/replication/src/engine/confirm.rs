@@ -143,7 +143,7 @@ impl<P: Payload> Engine<P> {
         };
         // A slow survey must not cause a removal, and a late one must not count for the next step.
         for peer in self.peers.values_mut() {
-            peer.sent.retain(|_, sent| sent.purpose != Purpose::Survey);
+            peer.sent.retain(|sent| sent.purpose != Purpose::Survey);
         }
         let surveys = step
             .surveys

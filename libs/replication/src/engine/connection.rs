@@ -28,6 +28,10 @@ impl<P: Payload> Engine<P> {
         let being_added = being_added.filter(|replica| !self.is_in_sync(*replica));
         for replica in replicas {
             let undersized = self.is_undersized(replica);
+            // Clients do not wait for such a resync target, so its backlog would grow without a limit.
+            let is_behind =
+                |peer: &Peer<P>| peer.has_fallen_behind(now) && !self.paces_writes(now, replica, peer);
+            let is_behind = self.peers.get(&replica).is_some_and(is_behind);
             let Some(peer) = self.peers.get_mut(&replica) else {
                 continue;
             };
@@ -52,7 +56,7 @@ impl<P: Payload> Engine<P> {
                     alive,
                     ..
                 } => {
-                    let late = now.since(connected_at) > peer.timeouts.request;
+                    let late = now.since(connected_at.max(peer.progress)) > peer.timeouts.request;
                     let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         out.push(Command::Disconnect { replica, link });
@@ -63,10 +67,7 @@ impl<P: Payload> Engine<P> {
                 }
                 Link::Down { .. } | Link::Connecting { .. } => {}
                 Link::Open { link } => {
-                    let late = peer
-                        .sent
-                        .values()
-                        .any(|sent| now.since(sent.at) > peer.timeouts.request);
+                    let late = peer.is_late(now) || is_behind;
                     let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         peer.fault = late.then_some(EjectReason::TimedOut).or(peer.fault);
@@ -230,17 +231,7 @@ impl<P: Payload> Engine<P> {
             .map(|(op, _)| *op)
             .collect();
         for op in pending {
-            let Some(sent) = self
-                .peers
-                .get_mut(&replica)
-                .and_then(|peer| peer.sent.get_mut(&op))
-            else {
-                continue;
-            };
-            sent.at = now;
-            sent.space = NoSpaceRetry::NotRejected;
-            let sent = sent.clone();
-            self.emit(replica, link, op, sent, out);
+            self.emit_again(now, replica, link, op, NoSpaceRetry::NotRejected, out);
         }
     }
 
@@ -281,7 +272,7 @@ impl<P: Payload> Engine<P> {
         peer.dirty = None;
         peer.partial_dirty = None;
         let mut reads_to_reissue = Vec::new();
-        peer.sent.retain(|_, sent| {
+        peer.sent.retain(|sent| {
             if sent.purpose.survives_reconnect() && sent.kind.is_read() {
                 reads_to_reissue.push(sent.purpose.clone());
             }

@@ -79,11 +79,14 @@ impl<P: Payload> Engine<P> {
         self.peers.iter().filter_map(fault).collect()
     }
 
-    /// Returns how long the oldest incomplete client request has waited.
+    /// Returns how long the oldest incomplete client request has waited. Its time in a backlog that moves does not
+    /// count.
     pub fn longest_wait(&self, now: Time) -> Duration {
         let waiting = self.incomplete_ios().filter_map(|io| self.ios.get(&io));
         waiting
-            .map(|state| now.since(state.since))
+            .map(|state| state.since)
+            .chain(self.backlog.stuck_since())
+            .map(|since| now.since(since))
             .max()
             .unwrap_or_default()
     }

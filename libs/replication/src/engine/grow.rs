@@ -44,7 +44,7 @@ impl<P: Payload> Engine<P> {
             let Some(peer) = self.peers.get_mut(&replica) else {
                 continue;
             };
-            peer.sent.retain(|_, sent| sent.purpose != Purpose::Open);
+            peer.sent.retain(|sent| sent.purpose != Purpose::Open);
             if let Some(link) = peer.link_id() {
                 out.push(Command::Disconnect { replica, link });
             }

@@ -3,6 +3,7 @@
 
 use super::connection::MAX_RECONNECT_DELAY;
 use super::peer::Link;
+use super::resync::copy::Reason;
 use super::resync::full_source::NoSpaceRetry;
 use super::{Command, Engine, FIRST_INTERNAL_IO, LinkId};
 use crate::authorization::AttachTokenRejection;
@@ -141,17 +142,43 @@ impl<P: Payload> Engine<P> {
         }
     }
 
-    pub(super) fn emit(
-        &self,
+    /// Sends a pending message again.
+    pub(super) fn emit_again(
+        &mut self,
+        now: Time,
         replica: ReplicaId,
         link: LinkId,
         op: OpId,
-        sent: Sent<P>,
+        space: NoSpaceRetry,
         out: &mut Vec<Command<P>>,
     ) {
+        let peer = self.peers.get_mut(&replica);
+        if let Some(sent) = peer.and_then(|peer| peer.sent.restart(op, now, space)).cloned() {
+            self.emit(replica, link, op, sent, out);
+        }
+    }
+
+    /// Returns whether a pool may let the requests of clients go first (L3). Clients wait for repairs.
+    fn is_background(&self, purpose: &Purpose) -> bool {
+        match purpose {
+            Purpose::Copy(id) => self
+                .copies
+                .get(id)
+                .is_some_and(|job| matches!(job.reason, Reason::Resync(_))),
+            Purpose::Digest(_) | Purpose::Survey => true,
+            _ => false,
+        }
+    }
+
+    fn emit(&self, replica: ReplicaId, link: LinkId, op: OpId, sent: Sent<P>, out: &mut Vec<Command<P>>) {
+        let background = if self.is_background(&sent.purpose) {
+            flags::BACKGROUND
+        } else {
+            0
+        };
         let header = Header {
             kind: sent.kind,
-            flags: sent.flags,
+            flags: sent.flags | background,
             volume: self.row.volume,
             replica,
             view: self.row.view,
@@ -193,7 +220,10 @@ impl<P: Payload> Engine<P> {
         }
         peer.last_response = now;
         peer.end_probe(replica, out);
-        let Some(sent) = peer.sent.remove(&header.op) else {
+        if let Some(op) = header.noticed_op() {
+            return peer.note_progress(now, op);
+        }
+        let Some(sent) = peer.sent.remove(header.op) else {
             return;
         };
         if sent.kind != header.kind {
@@ -272,7 +302,9 @@ impl<P: Payload> Engine<P> {
         now: Time,
         replica: ReplicaId,
         sent: &Sent<P>,
-        &Header { offset, flags, .. }: &Header,
+        &Header {
+            op, offset, flags, ..
+        }: &Header,
         body: Body<P>,
         out: &mut Vec<Command<P>>,
     ) {
@@ -293,6 +325,10 @@ impl<P: Payload> Engine<P> {
                     .sent
                     .values()
                     .any(|pending| pending.purpose.survives_reconnect());
+        }
+        peer.note_latency(now, sent);
+        if sent.purpose.survives_reconnect() {
+            peer.note_progress(now, op);
         }
         let latency = now.since(sent.at);
         if sent.kind == Kind::Write {

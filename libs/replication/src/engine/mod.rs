@@ -30,6 +30,7 @@ mod io;
 mod membership;
 mod message;
 mod peer;
+mod pending;
 mod resync;
 mod scrub;
 mod silence;
@@ -52,6 +53,7 @@ use crate::volume_row::VolumeRow;
 use confirm::Confirmation;
 use damage::LostSectors;
 use io::Io;
+use io::admission::Backlog;
 use io::dirty_regions::DirtyTracker;
 use io::locks::Locks;
 use io::unaligned::Splits;
@@ -85,7 +87,7 @@ pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(50);
 /// Timer interval while the engine is idle.
 const IDLE_TICK: Duration = Duration::from_secs(1);
-/// Time limit for a clean shutdown. After it, the engine stops uncleanly.
+/// How long a clean shutdown may go without progress. After that, the engine stops uncleanly.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 /// The start parameters of an engine.
@@ -153,8 +155,7 @@ pub struct Engine<P> {
     ios: BTreeMap<IoId, Io<P>>,
     /// The unaligned client requests. Their parts are in `ios`.
     splits: Splits<P>,
-    /// Requests that arrived before the engine was active.
-    backlog: VecDeque<IoId>,
+    backlog: Backlog<P>,
     /// Reads and flushes that wait for the repair of divergent blocks.
     awaiting_repair: VecDeque<IoId>,
     /// Reads that have their data and wait for leases.
@@ -217,7 +218,7 @@ impl<P: Payload> Engine<P> {
             removal_deferred_since: None,
             ios: BTreeMap::new(),
             splits: Splits::default(),
-            backlog: VecDeque::new(),
+            backlog: Backlog::default(),
             awaiting_repair: VecDeque::new(),
             awaiting_leases: Vec::new(),
             read_batch: None,
@@ -274,7 +275,7 @@ impl<P: Payload> Engine<P> {
 
     /// Returns the number of incomplete client requests. Each part of an unaligned request counts as one.
     pub fn in_flight(&self) -> usize {
-        self.incomplete_ios().count()
+        self.incomplete_ios().count() + self.backlog.len()
     }
 
     /// Returns the number of bytes that may differ between in-sync replicas and still need repair.
@@ -328,6 +329,7 @@ impl<P: Payload> Engine<P> {
         self.poll_snapshot(now, out);
         self.poll_confirmation(now, out);
         self.poll_scrub(now, out);
+        self.start_backlog(now, out);
         if self.needs_advance {
             self.needs_advance = false;
             self.advance(now, out);
@@ -343,6 +345,7 @@ impl<P: Payload> Engine<P> {
                 self.poll_speeds(now, out);
                 self.remove_unreachable(now, out);
                 self.start_when_ready(now, out);
+                self.start_backlog(now, out);
                 self.poll_repairs(now, out);
                 self.poll_partial_writes(now, out);
                 self.clear_loss_markers(now, out);

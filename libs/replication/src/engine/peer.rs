@@ -1,7 +1,6 @@
 //! The engine's state for one replica: its connection, its pending requests and its lease.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::connection::MIN_RECONNECT_DELAY;
@@ -9,12 +8,14 @@ use super::damage::LostSectors;
 use super::faults::Latency;
 use super::membership::slow_replica::Speed;
 use super::message::{Purpose, Sent};
+use super::pending::Pending;
 use super::resync::Resync;
 use super::silence::Probe;
 use super::state::ReplicaCounters;
 use super::{Command, LinkId, REQUEST_DEADLINE, Timeouts, UNREACHABLE_AFTER};
 use crate::authorization::AttachTokenRejection;
-use crate::ids::{CacheId, Loss, Milestone, OpId, ReplicaId};
+use crate::congestion::Window;
+use crate::ids::{CacheId, Loss, Milestone, ReplicaId};
 use crate::time::Time;
 use crate::volume_row::EjectReason;
 use crate::wire::Kind;
@@ -67,7 +68,13 @@ pub(super) struct Peer<P> {
     pub(super) probe: Option<Probe>,
     pub(super) last_probe_response: Time,
     pub(super) retry: Duration,
-    pub(super) sent: BTreeMap<OpId, Sent<P>>,
+    pub(super) sent: Pending<P>,
+    /// When the oldest pending request last completed or moved (L1).
+    pub(super) progress: Time,
+    /// The limit on the client reads and writes in `sent` (L2).
+    pub(super) window: Window,
+    /// The shortest time in which the replica has responded.
+    pub(super) round_trip: Duration,
     pub(super) lease: Time,
     /// The time of the latest response of any kind.
     pub(super) last_response: Time,
@@ -133,7 +140,10 @@ impl<P> Peer<P> {
             probe: None,
             last_probe_response: Time::default(),
             retry: MIN_RECONNECT_DELAY,
-            sent: BTreeMap::new(),
+            sent: Pending::new(),
+            progress: Time::default(),
+            window: Window::default(),
+            round_trip: Duration::MAX,
             lease: Time::default(),
             last_response: now,
             last_check: Time::default(),
@@ -226,7 +236,7 @@ impl<P> Peer<P> {
                 connected_at,
                 alive: true,
                 ..
-            } => now.since(connected_at) >= self.timeouts.request,
+            } => now.since(connected_at.max(self.progress)) >= self.timeouts.request,
             Link::Opening {
                 since, connected_at, ..
             } => now.since(since) >= grace && now.since(connected_at) >= UNREACHABLE_AFTER,
@@ -263,7 +273,7 @@ impl<P> Peer<P> {
 
     /// Returns the reason, other than being offline, why the replica should leave the in-sync set.
     pub(super) fn failure(&self, now: Time) -> Option<EjectReason> {
-        let late = |since: Time| now.since(since) > self.timeouts.request;
+        let late = |since: Time| now.since(since.max(self.progress)) > self.timeouts.request;
         let stalled = self.stall.is_some() && self.is_open() && self.stalled_since().is_some_and(late);
         self.fault.or(stalled.then_some(EjectReason::TimedOut))
     }

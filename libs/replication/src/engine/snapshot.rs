@@ -490,7 +490,7 @@ impl<P: Payload> Engine<P> {
         // Drop the pending snapshot requests, so that a slow snapshot cannot cause the removal of a replica.
         let of = |purpose: &Purpose| matches!(purpose, Purpose::MaySnapshot(_) | Purpose::Snapshot(_));
         for peer in self.peers.values_mut().filter(|_| !mutation!(SnapshotStaleAck)) {
-            peer.sent.retain(|_, sent| !of(&sent.purpose));
+            peer.sent.retain(|sent| !of(&sent.purpose));
         }
         self.needs_advance = true;
         out.push(Command::StateChanged);

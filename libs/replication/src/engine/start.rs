@@ -150,7 +150,6 @@ impl<P: Payload> Engine<P> {
         }
         self.phase = Phase::Active;
         self.mark_source_authoritative(now, out);
-        self.begin_backlog(now, out);
     }
 
     /// Handles the lost write cache of a replica that cannot be removed (R16). As after an unclean shutdown,

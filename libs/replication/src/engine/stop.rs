@@ -38,7 +38,8 @@ impl<P: Payload> Engine<P> {
         let Phase::Stopping { since, flush } = self.phase else {
             return;
         };
-        if now.since(since) > STOP_DEADLINE {
+        let progress = self.in_sync_peers().map(|(_, peer)| peer.progress);
+        if now.since(progress.fold(since, Time::max)) > STOP_DEADLINE {
             self.end(Phase::Stopped { clean: false }, IoError::Fenced, out);
             return;
         }
@@ -97,7 +98,7 @@ impl<P: Payload> Engine<P> {
         for io in incomplete {
             self.complete(io, Err(error), out);
         }
-        self.backlog.clear();
+        self.backlog.fail(error, out);
         self.awaiting_repair.clear();
         self.awaiting_leases.clear();
         self.snapshots.end();

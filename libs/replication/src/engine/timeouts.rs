@@ -13,7 +13,7 @@ use super::{KEEPALIVE_TIMEOUT, REQUEST_DEADLINE};
 pub struct Timeouts {
     /// The limit for a replica that responds to nothing.
     pub silence: Duration,
-    /// The limit for one request to a replica that responds to keepalives.
+    /// The limit for a replica that responds to keepalives, but makes no progress with its oldest request (L1).
     pub request: Duration,
 }
 

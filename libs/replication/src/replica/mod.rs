@@ -33,9 +33,10 @@ use crate::body::{Body, Payload};
 use crate::ids::{CacheId, ConnId, Epoch, ReplicaId, View, VolumeId};
 pub use crate::metadata_format::StoredPage;
 use crate::metadata_format::Superblock;
+use crate::pool_queue::Class;
 use crate::range::ByteRange;
 use crate::time::{LEASE, Time};
-use crate::wire::{Header, Kind, Status};
+use crate::wire::{Header, Kind, Status, flags};
 
 pub use checksums::ChecksumStatus;
 use checksums::Checksums;
@@ -228,6 +229,16 @@ impl<P: Payload> Replica<P> {
     pub fn writes_in_flight(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let writes = self.disk.values().filter(|op| op.header.kind == Kind::Write);
         writes.map(|op| op.header.range())
+    }
+
+    /// Returns whose work the disk operation `op` is (L3).
+    pub fn class_of(&self, op: u64) -> Class {
+        let header = self.disk.get(&op).map(|op| &op.header);
+        match header.filter(|header| header.flags & flags::BACKGROUND != 0) {
+            None => Class::Client,
+            Some(header) if matches!(header.kind, Kind::Digest | Kind::Survey) => Class::Spare,
+            Some(_) => Class::Rebuild,
+        }
     }
 
     /// Returns whether the replica waits for [`Event::SpaceAvailable`]. Until then it can be opened only as

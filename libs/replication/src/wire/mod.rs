@@ -103,7 +103,7 @@ codes!(
         /// Makes all previously acknowledged writes durable.
         Flush = 6,
         /// A keepalive. The response renews the lease (R6). With a `length`, it also requests a resync slot
-        /// ([`crate::resync_queue`]).
+        /// ([`crate::resync_queue`]). A response with `op` zero is a [progress notice](Header::progress_notice).
         Ping = 7,
         /// Declares regions consistent and durable on all in-sync replicas, so that their dirty bits may be
         /// cleared (R7). The payload lists the regions as u32 values. An empty payload means all regions.
@@ -242,10 +242,12 @@ pub mod flags {
     /// For `Write` and `Zero`: mark the range as damaged. For `Read`: return damaged data too; the response keeps
     /// the flag only if it does (K8).
     pub const DAMAGED: u16 = 512;
+    /// No client waits for the request (L3). Needs [`super::Features::BACKGROUND`].
+    pub const BACKGROUND: u16 = 1024;
     /// The flags that need [`super::Features::CHECKSUMS`].
     pub const OF_CHECKSUMS: u16 = CHECKSUMS | UNCONFIRMED | VERIFIED | UNVERIFIED | DAMAGED;
     /// All defined flags.
-    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE | OF_CHECKSUMS;
+    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE | OF_CHECKSUMS | BACKGROUND;
 }
 
 /// A set of data protocol features. A bit is never reused.
@@ -263,12 +265,19 @@ impl Features {
     pub const CHECKSUMS: Self = Self(2);
     /// The peer handles [`Kind::CopyInspect`].
     pub const COPY_INSPECT: Self = Self(4);
+    /// The peer accepts [`flags::BACKGROUND`]. A driver removes it from messages to any other peer.
+    pub const BACKGROUND: Self = Self(8);
     /// The peer handles [`Kind::CopySkipHole`].
     pub const COPY_SKIP_HOLE: Self = Self(1 << 13);
 
     /// Every feature of this version.
-    pub const SUPPORTED: Self =
-        Self(Self::NEGOTIATION.0 | Self::CHECKSUMS.0 | Self::COPY_INSPECT.0 | Self::COPY_SKIP_HOLE.0);
+    pub const SUPPORTED: Self = Self(
+        Self::NEGOTIATION.0
+            | Self::CHECKSUMS.0
+            | Self::COPY_INSPECT.0
+            | Self::BACKGROUND.0
+            | Self::COPY_SKIP_HOLE.0,
+    );
 
     /// Whether all of `features` are in the set.
     pub fn contains(self, features: Self) -> bool {
@@ -323,6 +332,28 @@ impl Header {
             status,
             ..*self
         }
+    }
+
+    /// Builds a progress notice (L1): the message `op` is being transferred. With `op` zero, the replica's requests
+    /// wait for their turn on a disk that works. Every release takes it for a late response, which shows only that
+    /// the peer is alive.
+    pub fn progress_notice(volume: VolumeId, replica: ReplicaId, op: OpId) -> Self {
+        Self {
+            kind: Kind::Ping,
+            flags: flags::REPLY,
+            volume,
+            replica,
+            view: View::default(),
+            op: OpId(0),
+            offset: op.0,
+            length: 0,
+            status: Status::Ok,
+        }
+    }
+
+    /// Returns the `op` of [`Header::progress_notice`], if this response is one.
+    pub fn noticed_op(&self) -> Option<OpId> {
+        (self.kind == Kind::Ping && self.op == OpId(0)).then_some(OpId(self.offset))
     }
 
     /// Builds the response header for a request whose attach token was rejected.

@@ -260,11 +260,14 @@ impl World {
             }
             return;
         }
-        self.poll_rollbacks();
+        let is_calm = self.is_only_overloaded();
+        if !is_calm {
+            self.poll_rollbacks();
+        }
         if self.faults_ended {
             self.lower_minimum_if_blocked();
             self.replace_failed();
-        } else if !self.has_rolled_back_replica() {
+        } else if !self.has_rolled_back_replica() && !is_calm {
             self.request_random_removal();
         }
         self.replace_removed();

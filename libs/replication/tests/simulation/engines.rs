@@ -222,6 +222,9 @@ impl World {
                 if let Some(conn) = process.links.remove(&link) {
                     self.close_at_engine(conn);
                 }
+                if !link.is_probe() {
+                    self.check_calm("closed a connection");
+                }
             }
             Command::Send {
                 link, header, body, ..
@@ -259,6 +262,9 @@ impl World {
                 self.send_message(conn, Dir::ToReplica, header, body);
             }
             Command::Propose { proposal, change } => {
+                if change.removes() {
+                    self.check_calm("proposed a removal");
+                }
                 if let Change::Remove { expect, members, .. } = &change
                     && *expect == self.row.view
                 {
@@ -531,6 +537,7 @@ impl World {
                     client.bursts_until = now + next + self.rng.log_uniform(50 * MS, 6 * SECOND);
                 } else if client.ops.len() < client.depth {
                     self.submit(id, engine);
+                    next = self.overload.think_time(next);
                 }
             }
             _ => next = 20 * MS,

@@ -10,6 +10,7 @@
 //! 2^41 gives it with unaligned requests, and every run repeats a fifth of its seeds in that way. Adding 2^42 gives
 //! it with checksums and damage, and every run repeats half of its seeds in that way. Adding 2^43 gives it with a
 //! slow disk, for a twentieth of the seeds. Adding 2^44 gives it with takeovers at the minimum in-sync count.
+//! Adding 2^45 gives it with overloaded disks and links, for a twentieth of the seeds.
 //!
 //! `STOR_SIM_SEEDS=n` runs n seeds starting at `STOR_SIM_FIRST` (default: 2000 seeds starting at 1, in four
 //! tests). The tests in `quick` run the first 300 of them. `night` runs many seeds and collects the failures.
@@ -37,6 +38,7 @@ mod faults;
 mod frames;
 mod net;
 mod oracle;
+mod overload;
 mod replicas;
 pub(crate) mod rng;
 mod rollbacks;
@@ -58,7 +60,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
 use world::{SECOND, World};
-pub(crate) use world::{WITH_CHECKSUMS, WITH_SLOW_DISK, WITH_TAKEOVERS, WITH_UNALIGNED};
+pub(crate) use world::{WITH_CHECKSUMS, WITH_OVERLOAD, WITH_SLOW_DISK, WITH_TAKEOVERS, WITH_UNALIGNED};
 
 /// Maximum number of trace lines that are kept.
 pub(crate) const MAX_TRACE_LINES: usize = 200_000;
@@ -407,6 +409,7 @@ fn seeds_from(first: u64, count: u64) -> Vec<u64> {
         (WITH_CHECKSUMS, 2),
         (WITH_CHECKSUMS | WITH_UNALIGNED, 2 * UNALIGNED_SHARE),
         (WITH_SLOW_DISK, 20),
+        (WITH_OVERLOAD, 20),
         (WITH_TAKEOVERS, 10),
         (WITH_TAKEOVERS | WITH_CHECKSUMS, 20),
     ];

@@ -115,7 +115,7 @@ impl World {
     }
 
     pub(crate) fn send_packet(&mut self, id: u64, dir: Dir, packet: Packet) {
-        let delay = self.delay();
+        let (delay, transfer) = (self.delay(), self.transfer_time(&packet));
         let now = self.now;
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
@@ -124,7 +124,7 @@ impl World {
             Dir::ToReplica => &mut conn.to_replica,
             Dir::ToEngine => &mut conn.to_engine,
         };
-        pipe.last = pipe.last.max(now + delay);
+        pipe.last = pipe.last.max(now + delay) + transfer;
         let at = pipe.last;
         pipe.packets.push_back((at, packet));
         if !pipe.pumping {

@@ -222,6 +222,7 @@ impl World {
                     delay
                 };
                 let delay = delay + self.slow_disk.delay(node, self.now, action == DiskAction::Flush);
+                let delay = delay + self.disk_queue_delay(node);
                 let (_, disk) = self.nodes[node].store.as_mut().unwrap();
                 disk.begin(op, action);
                 self.after(delay, SimEvent::DiskDone(node, process, op));
@@ -295,6 +296,7 @@ impl World {
         if !self.disk_responds(node, process, SimEvent::DiskDone(node, process, op)) {
             return;
         }
+        self.notify_of_disk_queue(node);
         let now = self.now;
         let promised = self.nodes[node].satellite.as_ref().unwrap().promised;
         let (_, disk) = self.nodes[node].store.as_mut().unwrap();

@@ -20,6 +20,7 @@ use super::disk::{Data, Disk};
 use super::faults::{Fault, Plan};
 use super::frames::Frame;
 use super::oracle::Oracle;
+use super::overload::Overload;
 use super::rng::Rng;
 use super::rollbacks::Rollbacks;
 use super::scrubs::Scrubs;
@@ -47,6 +48,8 @@ pub(crate) const WITH_CHECKSUMS: u64 = 1 << 42;
 pub(crate) const WITH_SLOW_DISK: u64 = 1 << 43;
 /// Seed bit for three replicas, and engines that die with one of them.
 pub(crate) const WITH_TAKEOVERS: u64 = 1 << 44;
+/// Seed bit for disks and links that are far slower than the client.
+pub(crate) const WITH_OVERLOAD: u64 = 1 << 45;
 /// Step limit of a run. It is far above what any seed needs, so reaching it indicates a livelock.
 const MAX_STEPS: u64 = 30_000_000;
 
@@ -265,6 +268,7 @@ pub(crate) struct World {
     pub(crate) rollbacks: Rollbacks,
     pub(crate) unaligned: Unaligned,
     pub(crate) slow_disk: SlowDisk,
+    pub(crate) overload: Overload,
     /// The incomplete writes, each with the epoch of the engine that handles it.
     pub(crate) incomplete_writes: BTreeMap<u64, Epoch>,
     /// The highest epoch that has completed a client request.
@@ -334,6 +338,7 @@ impl World {
         let (checksums, seed) = (seed & WITH_CHECKSUMS != 0, seed & !WITH_CHECKSUMS);
         let (slow_disk, seed) = (seed & WITH_SLOW_DISK != 0, seed & !WITH_SLOW_DISK);
         let (takeovers, seed) = (seed & WITH_TAKEOVERS != 0, seed & !WITH_TAKEOVERS);
+        let (overload, seed) = (seed & WITH_OVERLOAD != 0, seed & !WITH_OVERLOAD);
         let number = seed & !WITH_SNAPSHOTS;
         let mut rng = Rng::new(number);
         let mut plan = Plan::new(&mut rng);
@@ -357,6 +362,9 @@ impl World {
         world.snapshots = Snapshots::new(seed);
         if slow_disk {
             world.slow_disk = SlowDisk::new(seed, &mut world.plan);
+        }
+        if overload {
+            world.overload = Overload::new(seed, &mut world.plan);
         }
         if unaligned {
             world.unaligned = Unaligned::new(seed, &world.plan.hot);
@@ -467,6 +475,7 @@ impl World {
             rollbacks: Rollbacks::new(0, false),
             unaligned: Unaligned::default(),
             slow_disk: SlowDisk::default(),
+            overload: Overload::default(),
             incomplete_writes: BTreeMap::new(),
             acking: Epoch(0),
             serving: Epoch(0),
@@ -562,6 +571,11 @@ impl World {
         Some((victim, downtime))
     }
 
+    /// Returns the time before which no fault occurs.
+    fn calm_until(&self) -> u64 {
+        self.slow_disk.calm_until.max(self.overload.calm_until)
+    }
+
     /// Processes the next event. Returns `false` if the queue is empty or a violation has occurred.
     pub(crate) fn step(&mut self) -> bool {
         let Some(Reverse((time, id))) = self.queue.pop() else {
@@ -607,11 +621,10 @@ impl World {
             SimEvent::Scrub => self.poll_scrubs(),
             SimEvent::ControlPlane => self.poll_control_plane(),
             SimEvent::TableIoDone(node, process, index) => self.table_io_done(node, process, index),
+            SimEvent::Damage if self.is_only_overloaded() => self.at(self.overload.calm_until, event),
             SimEvent::Damage => self.inject_damage(),
-            SimEvent::Fault | SimEvent::Inject(_) | SimEvent::Kill(..)
-                if time < self.slow_disk.calm_until =>
-            {
-                self.at(self.slow_disk.calm_until, event);
+            SimEvent::Fault | SimEvent::Inject(_) | SimEvent::Kill(..) if time < self.calm_until() => {
+                self.at(self.calm_until(), event);
             }
             SimEvent::Fault => self.fault(),
             SimEvent::Inject(fault) => self.inject(fault),

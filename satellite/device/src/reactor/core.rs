@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::fair_queue::{FairQueue, Limits};
+use super::held::Held;
 use super::op::{DiskClass, Kind, Next, Op, OpId, Ops, Return};
 use super::segment::{Outgoing, Segment};
 use super::slot::{Fd, Slots};
@@ -60,6 +61,8 @@ pub(super) struct Core {
     /// Accepted operations on sockets and streams that have not completed.
     stream_ops: usize,
     pub(super) spare: Vec<Vec<Segment>>,
+    /// The new transfers, if they need the caller's permission.
+    pub(super) held: Option<Vec<Held>>,
 }
 
 impl Core {
@@ -72,6 +75,7 @@ impl Core {
             pools: vec![Pool::new(PathBuf::new())],
             stream_ops: 0,
             spare: Vec::new(),
+            held: None,
         }
     }
 
@@ -120,9 +124,21 @@ impl Core {
             needs_thread: kind.disk_class() == Some(DiskClass::Zeroing),
             kind,
         });
-        match self.pool_of(fd.index) {
-            Some(pool) if is_transfer => pool.transfers.push(fd.index, id),
-            _ => self.ready.push_back(id),
+        match &mut self.held {
+            _ if !is_transfer => self.ready.push_back(id),
+            Some(held) => held.extend(self.ops.get(id).map(|op| Held::new(id, token, &op.kind))),
+            None => self.queue_transfer(id),
+        }
+    }
+
+    /// Adds a transfer to the queue of its pool, unless it has been cancelled.
+    pub(super) fn queue_transfer(&mut self, id: OpId) {
+        let Some(file) = self.ops.get(id).map(|op| op.slot) else {
+            return;
+        };
+        match self.pool_of(file) {
+            Some(pool) => pool.transfers.push(file, id),
+            None => self.ready.push_back(id),
         }
     }
 

@@ -18,6 +18,7 @@ mod epoll;
 mod fair_queue;
 mod gather;
 mod hashed_writes;
+mod held;
 mod op;
 mod polling;
 mod ring;
@@ -46,6 +47,7 @@ use self::uring::Uring;
 use crate::buffer::{Buf, Shared};
 use segment::Outgoing;
 
+pub use self::held::Held;
 pub use self::op::{DriverCommand, Sync};
 pub use self::slot::Fd;
 pub use self::waker::Waker;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! take no more requests → complete those in flight → set the NBD connections aside → stop as usual
-//!                          `→ after DRAIN_TIMEOUT: resume, as if nothing had been requested
+//!                          `→ none completes for DRAIN_TIMEOUT: resume, as if nothing had been requested
 //! ```
 //!
 //! An ordinary stop fails the requests that arrive during it. Here they stay in the kernel or in the clients'
@@ -11,7 +11,7 @@
 
 use stor_replication::engine::{Event, State};
 use stor_replication::time::Time;
-use stor_satellite_control::engine_control::DRAIN_TIMEOUT;
+use stor_satellite_control::engine_control::{DRAIN_TIMEOUT, MAX_DRAIN};
 
 use super::event_loop::{EventLoop, now};
 use super::frontend::Connections;
@@ -25,7 +25,7 @@ pub(super) enum Handover {
     /// had to replace it.
     Starting,
     /// Clients are held, and requests in flight complete.
-    Draining { until: Time },
+    Draining { since: Time },
     /// The state machine is stopping. The connections go to the agent afterwards.
     Stopping(Connections),
 }
@@ -44,8 +44,7 @@ impl EventLoop {
     pub(super) fn begin_handover(&mut self) {
         if matches!(self.handover, Handover::None) {
             tracing::info!("handing over: completing the requests in flight");
-            let until = now() + DRAIN_TIMEOUT;
-            self.handover = Handover::Draining { until };
+            self.handover = Handover::Draining { since: now() };
             self.hold_clients(true);
         }
     }
@@ -60,7 +59,10 @@ impl EventLoop {
                 self.resume_clients();
             }
             Handover::Draining { .. } if self.is_drained() => self.stop_for_handover(),
-            Handover::Draining { until } if now() >= until => {
+            Handover::Draining { since }
+                if now()
+                    >= self.requests.last_completion().clamp(since, since + MAX_DRAIN) + DRAIN_TIMEOUT =>
+            {
                 tracing::warn!("abandoning the handover: the requests in flight did not complete in time");
                 self.resume_clients();
             }

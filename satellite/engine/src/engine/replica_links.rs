@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use stor_device::{Completion, Fd};
+use stor_replication::body::Body;
 use stor_replication::engine::{Event, LinkId};
 use stor_replication::ids::ReplicaId;
 use stor_satellite_network::channel::Channel;
@@ -122,6 +123,8 @@ impl EventLoop {
         if let Some(features) = channel.features().filter(|_| first) {
             tracing::debug!(%replica, ?features, "features shared with a replica");
         }
+        // A response that is still arriving tells the state machine the same as a notice of the replica.
+        messages.extend(channel.progress_notice(now).map(|notice| (notice, Body::None)));
         if channel.has_more() && !self.links_to_flush.contains(&id) {
             self.links_to_flush.push(id);
         }

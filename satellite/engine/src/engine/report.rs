@@ -115,6 +115,10 @@ impl EventLoop {
             disputed_offset,
             disconnected_secondaries: self.forwarding.disconnected(),
             io_wait_seconds: u32::try_from(self.engine.longest_wait(now).as_secs()).unwrap_or(u32::MAX),
+            backlog: match &self.engine {
+                Role::Primary(engine) => u32::try_from(engine.lasting_backlog(now)).unwrap_or(u32::MAX),
+                Role::Secondary(_) => 0,
+            },
             heartbeat: if self.config.features.contains(Features::HEARTBEAT) {
                 now.0.as_secs() / HEARTBEAT.as_secs()
             } else {

@@ -1,5 +1,7 @@
 //! Tracking of client requests between their transport and the engine's state machine.
 
+use std::time::Duration;
+
 use stor_replication::engine::{IoError, Request};
 use stor_replication::ids::IoId;
 use stor_replication::range::ByteRange;
@@ -156,6 +158,11 @@ impl Requests {
         self.pending.len()
     }
 
+    /// When a request of a local client last completed.
+    pub(super) fn last_completion(&self) -> Time {
+        Time(Duration::from_micros(self.counters.last_completion_us))
+    }
+
     /// Whether a request of a local client is in flight.
     pub(super) fn has_local(&self) -> bool {
         self.parts.len() > self.secondary_parts
@@ -218,7 +225,7 @@ impl Requests {
     }
 
     /// Drops the parts of a disconnected NBD client that have not started. The kernel sends unanswered requests
-    /// again after a timeout, and each round would otherwise queue behind the one before.
+    /// again on its next connection, where they would otherwise queue behind these.
     pub(super) fn forget_client(&mut self, disconnected: u64) {
         let withdrawn = self.zeroing.withdraw(|io| {
             let pending = self.parts.get(&io).and_then(|number| self.pending.get(number));
@@ -292,8 +299,6 @@ fn split(request: Request<Data>) -> impl Iterator<Item = Request<Data>> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use stor_replication::ids::{OpId, ReplicaId, View, VolumeId};
     use stor_replication::wire::{Kind, Status};
 

@@ -1,7 +1,7 @@
 //! Pacing of discards and zeroing.
 //!
 //! Such a request costs a client a few bytes and may keep a pool busy for seconds. Passed on as they arrive,
-//! gigabytes of them would be in flight, and healthy replicas would be ejected for answering late.
+//! gigabytes of them would be in flight, and every other request would wait behind them.
 //!
 //! They therefore wait in a FIFO queue. Other requests overtake them unless they overlap: overlapping
 //! requests start in arrival order. When the engine stops, it rejects the queued requests like any others.

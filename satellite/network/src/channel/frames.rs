@@ -22,6 +22,10 @@ pub(super) struct Partial {
 }
 
 impl Partial {
+    pub(super) fn header(&self) -> &Header {
+        &self.framed.header
+    }
+
     /// The length of the whole payload.
     pub(super) fn len(&self) -> usize {
         self.framed.payload as usize

@@ -11,6 +11,7 @@
 use std::ops::Range;
 
 use stor_device::{Buf, BufPool, Shared};
+use stor_replication::wire::Header;
 
 use super::ChannelError;
 use super::frames::{Frames, Messages, Partial};
@@ -53,6 +54,11 @@ impl Inbox {
             self.frames.take_back(partial, buf);
         }
         (self.frames, unread)
+    }
+
+    /// The header of the message whose large payload is being received.
+    pub(super) fn incomplete(&self) -> Option<&Header> {
+        self.direct.as_ref().map(Partial::header)
     }
 
     pub(super) fn receive_offset(&self) -> usize {

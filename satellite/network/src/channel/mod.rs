@@ -19,9 +19,12 @@ mod tests;
 pub mod tls;
 
 use std::io;
+use std::time::Duration;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
 use stor_replication::body::Body;
+use stor_replication::ids::OpId;
+use stor_replication::time::Time;
 use stor_replication::wire::{Features, HEADER, Header, WireError, crc32c, flags};
 use thiserror::Error;
 
@@ -42,6 +45,9 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 const SEND_BATCH_BYTES: usize = 512 << 10;
 /// Capacity, in pieces, that an empty send queue keeps.
 const IDLE_QUEUE_CAPACITY: usize = 256;
+
+/// The interval between the progress notices for one message. An engine then has no reason to ping or probe (L1).
+const NOTICE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An error that closes the connection.
 #[derive(Debug, Error)]
@@ -77,6 +83,8 @@ pub struct Channel {
     out: Vec<Segment>,
     out_bytes: usize,
     sending: bool,
+    /// The last message that was found incomplete, and the time of that or of its last notice.
+    incomplete: (OpId, Time),
 }
 
 impl Channel {
@@ -105,6 +113,7 @@ impl Channel {
             out: Vec::new(),
             out_bytes: 0,
             sending: false,
+            incomplete: Default::default(),
         }
     }
 
@@ -176,6 +185,18 @@ impl Channel {
         decoded.inspect_err(|_| self.send_alert(reactor))
     }
 
+    /// Returns a progress notice if a large message is taking long to arrive. Call this after each receive.
+    //= docs/dev/replication.md#L1
+    pub fn progress_notice(&mut self, now: impl FnOnce() -> Time) -> Option<Header> {
+        let (header, now) = (self.inbox.incomplete()?, now());
+        let (op, since) = self.incomplete;
+        if op == header.op && now.since(since) < NOTICE_INTERVAL {
+            return None;
+        }
+        self.incomplete = (header.op, now);
+        (op == header.op).then(|| Header::progress_notice(header.volume, header.replica, op))
+    }
+
     /// Submits the next receive. `buf` is the result of [`Channel::decode`].
     pub fn receive_next(&self, buf: Buf, reactor: &mut Reactor) {
         reactor.recv(self.fd, buf, self.inbox.receive_offset(), self.recv_token);
@@ -196,11 +217,12 @@ impl Channel {
     /// Queues a message.
     pub fn push(&mut self, header: &Header, body: Body<Data>) {
         let mut header = *header;
-        if !self
-            .features()
-            .is_some_and(|features| features.contains(Features::CHECKSUMS))
-        {
+        let features = self.features().unwrap_or_default();
+        if !features.contains(Features::CHECKSUMS) {
             header.flags &= !flags::OF_CHECKSUMS;
+        }
+        if !features.contains(Features::BACKGROUND) {
+            header.flags &= !flags::BACKGROUND;
         }
         let piece = match body {
             Body::None => None,

@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use stor_replication::authorization::Authorised;
 use stor_replication::checksum::Mode;
-use stor_replication::digest::Digests;
+use stor_replication::digest::{self, Digests};
 use stor_replication::extents::Extent;
 use stor_replication::ids::{ConnId, SnapshotId};
+use stor_replication::pool_queue::{Lane, Request};
 use stor_replication::replica::{DiskError, Event, SnapshotError, SnapshotProgress};
 use stor_replication::wire::Header;
 use stor_satellite_network::payload::Data;
+use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::file::pre_resync_clone;
 use stor_satellite_storage::pool::file::snapshot::SnapshotOutcome;
 use stor_satellite_storage::pool::store::SnapshotRequest;
@@ -237,21 +239,36 @@ impl Loop<'_> {
             RangeQuery::Extents => TaskResult::Extents(op, Vec::new()),
             RangeQuery::Digests => TaskResult::Digested(op, None),
         };
+        // The whole query is one turn, because the engine holds a range lock until it ends.
+        let request = Request {
+            volume: key.0,
+            class: served.core().class_of(op),
+            lane: Lane::Data,
+            bytes: range.len.min(digest::MAX_READ),
+            is_timed: false,
+        };
+        let queue = DiskQueue::of(&pool_of(&served.spec));
         self.spawn_task(
             key,
-            move || match file {
-                Ok(file) => match query {
-                    RangeQuery::Extents if known_hole > 0 => TaskResult::Extents(
-                        op,
-                        vec![Extent {
-                            length: known_hole,
-                            hole: true,
-                        }],
-                    ),
-                    RangeQuery::Extents => TaskResult::Extents(op, zero_detect::find_extents(&file, range)),
-                    RangeQuery::Digests => TaskResult::Digested(op, digests::find(&file, range)),
-                },
-                Err(_) => empty_result(),
+            move || match (file, query) {
+                (Ok(_), RangeQuery::Extents) if known_hole > 0 => TaskResult::Extents(
+                    op,
+                    vec![Extent {
+                        length: known_hole,
+                        hole: true,
+                    }],
+                ),
+                // A file system knows its holes without reading the data.
+                (Ok(file), RangeQuery::Extents) if file.reports_holes() => {
+                    TaskResult::Extents(op, zero_detect::find_extents(&file, range))
+                }
+                (Ok(file), RangeQuery::Extents) => {
+                    TaskResult::Extents(op, queue.run(request, || zero_detect::find_extents(&file, range)))
+                }
+                (Ok(file), RangeQuery::Digests) => {
+                    TaskResult::Digested(op, queue.run(request, || digests::find(&file, range)))
+                }
+                (Err(_), _) => empty_result(),
             },
             move |_| empty_result(),
         );

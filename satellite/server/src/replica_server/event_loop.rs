@@ -5,7 +5,7 @@
 //! created, opened and first read on separate threads, so a failing disk stalls only its own replicas.
 //!
 //! Volumes share the thread fairly. An iteration handles one limited batch of requests per connection,
-//! and the reactor starts the disk operations of a pool's files round-robin.
+//! and disk transfers wait for their turns in the queue of their pool.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -30,6 +30,7 @@ use stor_satellite_storage::pool::replica::open::{Files, OpenError};
 
 use super::blocking::{FinishedTask, into_retryable, is_no_space};
 use super::connections::{Conn, Connections, KIND, RECV, SEND, WORK};
+use super::disk_turns::{DiskTurns, Place};
 use super::reopen::Backoff;
 use super::replica::{Effects, Served, Tokens, Work};
 use super::report::change_key;
@@ -59,16 +60,31 @@ pub(super) enum Slot {
     Failed { state: ReplicaState, retry_at: Time },
 }
 
+/// An in-flight reactor operation.
+pub(super) struct Operation {
+    pub(super) key: Key,
+    pub(super) work: Work,
+    pub(super) place: Place,
+}
+
 /// In-flight reactor operations, indexed by token.
 #[derive(Default)]
 pub(super) struct Pending {
     next: u64,
-    work: FastMap<u64, (Key, Work)>,
+    work: FastMap<u64, Operation>,
 }
 
-#[cfg(test)]
 impl Pending {
+    pub(super) fn get_mut(&mut self, token: u64) -> Option<&mut Operation> {
+        self.work.get_mut(&token)
+    }
+
+    pub(super) fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.work.values()
+    }
+
     /// The number of operations that have completed.
+    #[cfg(test)]
     pub(super) fn completed(&self) -> u64 {
         self.next - self.work.len() as u64
     }
@@ -80,7 +96,8 @@ impl Tokens for ForReplica<'_> {
     fn token(&mut self, work: Work) -> u64 {
         let token = WORK | self.0.next;
         self.0.next = (self.0.next + 1) & !KIND;
-        self.0.work.insert(token, (self.1, work));
+        let (key, place) = (self.1, Place::Outside);
+        self.0.work.insert(token, Operation { key, work, place });
         token
     }
 }
@@ -92,12 +109,13 @@ pub(super) struct Loop<'a> {
     pub(super) shared: &'a Arc<Shared>,
     pub(super) mailbox: Arc<Mailbox>,
     handovers: Receiver<Box<Handover>>,
-    conns: Connections,
+    pub(super) conns: Connections,
     pub(super) wanted: HashMap<Key, ReplicaSpec>,
     /// The generation of the placement that `wanted` is from.
     pub(super) generation: u64,
     pub(super) slots: FastMap<Key, Slot>,
     pub(super) pending: Pending,
+    pub(super) turns: DiskTurns,
     /// Deadlines of the state machines. Entries may be stale, because an extra tick is harmless.
     pub(super) due: BTreeSet<(Time, Key)>,
     pub(super) open_results: (SyncSender<OpenResult>, Receiver<OpenResult>),
@@ -129,7 +147,8 @@ pub(super) struct Loop<'a> {
 
 impl<'a> Loop<'a> {
     /// Creates the next data thread's loop, and adds its mailbox to `shared`.
-    pub(super) fn new(reactor: Reactor, shared: &'a Arc<Shared>) -> Self {
+    pub(super) fn new(mut reactor: Reactor, shared: &'a Arc<Shared>) -> Self {
+        reactor.hold_transfers();
         let (sender, handovers) = sync_channel(MAX_QUEUED_HANDOVERS);
         let mailbox = Arc::new(Mailbox {
             waker: reactor.waker(),
@@ -139,6 +158,7 @@ impl<'a> Loop<'a> {
         });
         shared.add_thread(&mailbox);
         Self {
+            turns: DiskTurns::new(reactor.waker()),
             reactor,
             pool: BufPool::for_disk_io(),
             shared,
@@ -170,7 +190,9 @@ impl<'a> Loop<'a> {
 impl Loop<'_> {
     /// Runs one iteration: waits for events and processes them. `completions` is a reusable buffer.
     pub(super) fn run_once(&mut self, completions: &mut Vec<Completion>) {
+        self.exchange_turns();
         let next = self.due.first().map(|(due, _)| *due);
+        let next = next.into_iter().chain(self.turns.deadline()).min();
         self.reactor.set_queue_depth(self.pending.work.len());
         wait(&mut self.reactor, next, completions);
         for completion in completions.drain(..) {
@@ -184,6 +206,7 @@ impl Loop<'_> {
         while let Ok(handover) = self.handovers.try_recv() {
             self.take_over(*handover);
         }
+        self.send_notices();
         for (conn, error) in self.conns.flush(&mut self.reactor, &self.pool) {
             self.drop_conn(conn, &error.to_string());
         }
@@ -203,9 +226,10 @@ impl Loop<'_> {
                 }
             }
             WORK => {
-                let Some((key, work)) = self.pending.work.remove(&completion.token) else {
+                let Some(Operation { key, work, place }) = self.pending.work.remove(&completion.token) else {
                     return;
                 };
+                self.turns.finish(place);
                 let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
                     return;
                 };
@@ -264,6 +288,9 @@ impl Loop<'_> {
         let received = conn
             .channel
             .received(completion, &mut self.reactor, &self.pool, &mut messages);
+        if let Some(notice) = conn.channel.progress_notice(now) {
+            conn.channel.push(&notice, Body::None);
+        }
         if conn.channel.has_more() {
             self.conns.flush_later(id);
         }
@@ -472,6 +499,7 @@ impl Loop<'_> {
             .map_err(register)?;
         let mut served = Served::new(spec, core, (data, meta), files.opened, pre_sync);
         served.repair = metadata_damage;
+        served.pool_index = self.turns.index_of(&pool);
         self.slots.insert(key, Slot::Served(Box::new(served)));
         self.last_errors.remove(&key);
         self.rescues.remove(&key);

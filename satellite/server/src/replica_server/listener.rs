@@ -222,6 +222,9 @@ impl<'a> Listener<'a> {
         if conn.channel.peer().is_some() {
             self.handshakes.forget(id);
         }
+        if let Some(notice) = conn.channel.progress_notice(now) {
+            self.relay_notice(id, &notice);
+        }
         self.conns.flush_later(id);
         let mut messages = messages.into_iter().peekable();
         while let Some((header, body)) = messages.next_if(|(header, _)| self.handles(id, header)) {

@@ -12,6 +12,7 @@ mod checksums;
 mod connections;
 mod copy_on_write;
 mod digests;
+mod disk_turns;
 mod engine_activity;
 mod event_loop;
 mod file_check;

@@ -212,6 +212,24 @@ impl Listener<'_> {
         }
     }
 
+    /// Tells the secondaries that wait behind a large message on `conn` that it is moving. They would otherwise
+    /// give up this relay and send their requests again.
+    pub(super) fn relay_notice(&mut self, conn: ConnId, notice: &Header) {
+        let waiting = match self.relay.endpoints.get(&conn) {
+            Some(Endpoint::Secondary(_)) => vec![conn],
+            Some(Endpoint::Primary(volume)) => {
+                let primary = self.relay.primaries.get(volume).into_iter();
+                primary
+                    .flat_map(|primary| primary.secondaries.values().copied())
+                    .collect()
+            }
+            Some(Endpoint::Closing) | None => Vec::new(),
+        };
+        for secondary in waiting {
+            self.push(secondary, notice, Body::None);
+        }
+    }
+
     /// Closes a secondary's connection after its last response is sent.
     fn close_secondary(&mut self, conn: ConnId) {
         if let Some(Endpoint::Secondary(secondary)) = self.relay.endpoints.insert(conn, Endpoint::Closing)

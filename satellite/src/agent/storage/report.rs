@@ -7,6 +7,7 @@ use stor_replication::metadata_format::Superblock;
 use stor_replication::range::SECTOR;
 use stor_satellite_server::replica_server::{EngineActivity, ReplicaReport, ReplicaState, SuperblockInfo};
 use stor_satellite_storage::pool::backing::replica_keys;
+use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::orphans::Orphan;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotPresence, SnapshotReplicaKey};
 use stor_satellite_storage::pool::subprocess::CommandError;
@@ -21,6 +22,17 @@ use crate::rebuild::Stage;
 
 /// Maximum number of damaged offsets in the status of a snapshot replica.
 const MAX_DAMAGED_OFFSETS: usize = 16;
+
+fn load(pool: &std::path::Path) -> proto::PoolLoad {
+    let load = DiskQueue::of(pool).load();
+    let busiest = load.busiest.iter().filter(|_| !load.saturated_for.is_zero());
+    proto::PoolLoad {
+        queue: load.queue,
+        latency_us: u64::try_from(load.latency.as_micros()).unwrap_or(u64::MAX),
+        saturated_seconds: u32::try_from(load.saturated_for.as_secs()).unwrap_or(u32::MAX),
+        busiest_volume_ids: busiest.map(ToString::to_string).collect(),
+    }
+}
 
 impl Storage {
     /// Returns the status of each pool.
@@ -38,6 +50,7 @@ impl Storage {
                     return Some(status);
                 }
                 (status.checksum_errors, status.checksum_repairs) = findings::totals(&slot.spec.path);
+                status.load = Some(load(&slot.spec.path));
                 match &slot.last {
                     Some(Ok(report)) => {
                         status.error = report.obstacle.clone().unwrap_or_default();

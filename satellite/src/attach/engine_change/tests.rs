@@ -35,6 +35,7 @@ fn assert_steps(stage: Stage, since: Instant, now: Instant, cases: &[Case]) {
         let mut engine = Engine {
             is_target: false,
             since,
+            progressed_at: since,
             has_served: true,
             is_serving: true,
             is_flushing: false,

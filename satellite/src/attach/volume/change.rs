@@ -155,6 +155,7 @@ impl VolumeTask {
         Engine {
             is_target: self.is_target(&running.build),
             since: running.since,
+            progressed_at: running.progressed_at,
             // A detach or a halt removes the device.
             has_served: running.served && !(self.lacks_device() && matches!(self.goal(), Goal::Serve(_))),
             is_serving: state == Some(State::Serving) && running.stopping.is_none() && !self.lacks_device(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stor_name::TransportKind;
 use stor_replication::ids::Epoch;
-use stor_satellite_control::engine_control::{self, FromEngine, State, ToEngine, Transport};
+use stor_satellite_control::engine_control::{self, FromEngine, Report, State, ToEngine, Transport};
 use tokio::process::Child;
 use tokio::time::Instant;
 
@@ -125,6 +125,7 @@ impl VolumeTask {
             since: Instant::now(),
             served: false,
             stopping: None,
+            progressed_at: Instant::now(),
             ended: false,
             forwards: None,
             link: None,
@@ -231,6 +232,10 @@ impl VolumeTask {
             FromEngine::Report(report) => {
                 running.served |= report.state == State::Serving;
                 self.final_losses = (running.epoch, report.lost_offsets.clone());
+                let completion = |report: &Report| Some(report.clients.as_ref()?.last_completion_us);
+                if completion(&report) != running.report.as_ref().and_then(completion) {
+                    running.progressed_at = Instant::now();
+                }
                 running.report = Some(report);
                 running.reported_at = Instant::now();
             }

@@ -18,7 +18,7 @@ impl VolumeTask {
             Some(running) => Engine::Running {
                 epoch: running.epoch,
                 serving: running.served,
-                stopping: running.stopping,
+                stopping: running.stopping.map(|since| since.max(running.progressed_at)),
                 ended: running.ended,
                 forwards: running.forwards,
             },

@@ -96,6 +96,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .unwrap_or_default(),
         supports_checksums: running.is_some_and(|running| running.features.contains(Features::CHECKSUMS)),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
+        backlog: report.map_or(0, |report| report.backlog),
         unresponsive: (task.running.as_ref())
             .and_then(Running::unresponsive_at)
             .is_some_and(|at| at <= Instant::now()),

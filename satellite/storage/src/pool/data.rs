@@ -17,9 +17,13 @@ use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, UNIT};
 
 use crate::pool::checked::Table;
+use crate::pool::disk_queue::Background;
 use crate::pool::extents;
 use crate::pool::lvm::mapped_chunks::MappedChunks;
 use crate::pool::lvm::thin_volumes::ThinStore;
+
+/// The most bytes that [`ReplicaData::digests`] reads at once.
+const DIGEST_READ: u64 = 16 * UNIT;
 
 /// The open data of a replica or a snapshot replica: a file or a thin volume.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct ReplicaData {
     pub(super) chunk: Option<u64>,
     mapped: Option<Box<MappedChunks>>,
     pub(super) table: Table,
+    /// Set if reads and writes yield to the clients of the pool.
+    background: Option<Background>,
 }
 
 impl ReplicaData {
@@ -72,6 +78,21 @@ impl ReplicaData {
             chunk,
             mapped: None,
             table: Table::None,
+            background: None,
+        }
+    }
+
+    /// Lets all further reads and writes wait for their turns in the pool's queue.
+    #[must_use]
+    pub(super) fn in_background(mut self, background: Background) -> Self {
+        self.background = Some(background);
+        self
+    }
+
+    fn in_turn<T>(&self, bytes: usize, transfer: impl FnOnce() -> T) -> T {
+        match &self.background {
+            Some(background) => background.run(bytes, transfer),
+            None => transfer(),
         }
     }
 
@@ -128,7 +149,8 @@ impl ReplicaData {
             at = end;
         }
         let mut digests = Vec::new();
-        let mut buf = Buf::new(length(UNIT)?);
+        // Several units are read at once, because each read waits for its turn on a busy disk.
+        let (mut buf, mut buffered) = (Buf::new(length(DIGEST_READ)?), ByteRange::default());
         for unit in range.units(UNIT) {
             let from = (unit * UNIT).max(range.offset);
             let to = (unit * UNIT + UNIT).min(range.end());
@@ -140,9 +162,13 @@ impl ReplicaData {
                 digests.push(Digest::Zero);
                 continue;
             }
-            buf.set_len(length(to - from)?);
-            self.read_exact_at(&mut buf, from)?;
-            digests.push(digest(&buf));
+            if to > buffered.end() {
+                buffered = ByteRange::new(from, (unit * UNIT + DIGEST_READ).min(range.end()) - from);
+                buf.set_len(length(buffered.len)?);
+                self.read_exact_at(&mut buf, from)?;
+            }
+            let part = length(from - buffered.offset)?..length(to - buffered.offset)?;
+            digests.push(digest(buf.get(part).unwrap_or_default()));
         }
         Ok(digests)
     }
@@ -177,7 +203,7 @@ impl ReplicaData {
     pub(super) fn read_unchecked(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let mut done = 0;
         while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            match pread(&self.file, rest, offset + done as u64) {
+            match self.in_turn(rest.len(), || pread(&self.file, &mut *rest, offset + done as u64)) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => done += count,
                 Err(Errno::INTR) => {}
@@ -196,7 +222,9 @@ impl ReplicaData {
         buf.copy_from_slice(data);
         let mut done = 0;
         while let Some(rest) = buf.get(done..).filter(|rest| !rest.is_empty()) {
-            match pwrite(&self.file, rest, range.offset + done as u64)? {
+            match self.in_turn(rest.len(), || {
+                pwrite(&self.file, rest, range.offset + done as u64)
+            })? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 count => done += count,
             }

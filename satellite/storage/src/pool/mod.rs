@@ -13,6 +13,7 @@ pub mod checked;
 mod checks;
 pub mod data;
 pub mod disk;
+pub mod disk_queue;
 mod extents;
 pub mod file;
 pub mod lvm;

@@ -13,6 +13,7 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use super::backing::Key;
 use super::checked::Table;
 use super::data::ReplicaData;
+use super::disk_queue::Background;
 use super::snapshots::SnapshotReplicaKey;
 use super::store::{Location, ReplicaStore};
 use super::table::place::Place;
@@ -51,6 +52,11 @@ impl Staged {
         Ok(Self { data, path, is_blank })
     }
 
+    fn in_background(self, background: Background) -> Self {
+        let data = self.data.in_background(background);
+        Self { data, ..self }
+    }
+
     /// Replaces the table of an earlier attempt with an empty one, or with none.
     fn with_table(mut self, place: Place, size: u64, checksums: bool) -> Result<Self, String> {
         let failed = |error| {
@@ -81,11 +87,9 @@ impl ReplicaStore {
         };
         prepared
             .map(|(path, is_new)| {
-                Staged::open(path, size, is_new)?.with_table(
-                    Place::of_staged_replica(self, key),
-                    size,
-                    checksums,
-                )
+                Staged::open(path, size, is_new)?
+                    .in_background(self.background(key.0))
+                    .with_table(Place::of_staged_replica(self, key), size, checksums)
             })
             .transpose()
     }
@@ -119,7 +123,11 @@ impl ReplicaStore {
                 lvm::stage::snapshot(store, key, size, bases)
             }
         };
-        staged?.with_table(Place::of_snapshot(self, key), size, checksums)
+        staged?.in_background(self.background(key.0)).with_table(
+            Place::of_snapshot(self, key),
+            size,
+            checksums,
+        )
     }
 
     /// Durably gives a staged snapshot replica its final name.

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{SnapshotId, VolumeId};
 use stor_replication::replica::SnapshotError;
 use uuid::Uuid;
 
@@ -13,6 +13,7 @@ use super::backing::Key;
 use super::changes::ChangeMap;
 use super::checked::Table;
 use super::data::ReplicaData;
+use super::disk_queue::Background;
 use super::file::replica_files::{self, ReplicaFiles};
 use super::file::snapshot::{self, SnapshotOutcome};
 use super::lvm::crash_recovery::Repair;
@@ -99,6 +100,11 @@ impl ReplicaStore {
         }
     }
 
+    /// The place in the pool's queue for background work on `volume`.
+    pub(super) fn background(&self, volume: VolumeId) -> Background {
+        Background::new(&self.location(), volume)
+    }
+
     /// The path of a snapshot replica.
     pub fn snapshot_path(&self, (volume, snapshot, replica): SnapshotReplicaKey) -> PathBuf {
         match &self.0 {
@@ -162,7 +168,7 @@ impl ReplicaStore {
 
     /// Opens a snapshot replica for reading. If it has a checksum table, every read is checked.
     pub fn open_snapshot(&self, key: SnapshotReplicaKey) -> io::Result<ReplicaData> {
-        let mut data = ReplicaData::open(&self.snapshot_path(key))?;
+        let mut data = ReplicaData::open(&self.snapshot_path(key))?.in_background(self.background(key.0));
         data.table =
             TableReader::open(self, key)?.map_or(Table::None, |table| Table::Sealed(Box::new(table)));
         Ok(match &self.0 {

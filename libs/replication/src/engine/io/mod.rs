@@ -1,6 +1,7 @@
 //! Client request processing. A write takes its range lock, is sent to all in-sync replicas, and completes
 //! when all of them have acknowledged it.
 
+pub(super) mod admission;
 pub(super) mod dirty_clear;
 pub(super) mod dirty_regions;
 pub(super) mod extents;
@@ -35,7 +36,7 @@ pub(super) struct Io<P> {
     acked: u16,
     /// Mask of the resync target that gets this write again after the blocks under it are copied.
     pub(super) deferred: u16,
-    /// The time of submission.
+    /// The time at which the request left the backlog.
     pub(super) since: Time,
     /// The request is complete for the client. The acknowledgement of a resync target may still be
     /// outstanding.
@@ -133,27 +134,34 @@ impl<P: Payload> Engine<P> {
             Request::Flush => self.counters.flushes += 1,
             Request::Extents(_) => {}
         }
+        //= docs/dev/replication.md#H1
+        let is_stopping = matches!(self.phase, Phase::Stopping { .. }) && !mutation!(StopOpen);
+        match self.end_error().or(is_stopping.then_some(IoError::Fenced)) {
+            Some(error) => self.complete(io, Err(error), out),
+            None => self.admit(now, io, request, out),
+        }
+    }
+
+    /// Returns the result of all requests, once the engine has ended.
+    fn end_error(&self) -> Option<IoError> {
+        match self.phase {
+            Phase::Starting | Phase::Active | Phase::Stopping { .. } => None,
+            Phase::Stopped { .. } | Phase::Fenced => Some(IoError::Fenced),
+            Phase::Failed(_) => Some(IoError::Failed),
+        }
+    }
+
+    /// Starts a client request for which there is room.
+    fn start_request(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
         match request.range().filter(|range| !range.is_aligned()) {
             Some(range) => self.accept_unaligned(now, io, range, &request, out),
             None => self.accept(now, io, request, out),
         }
     }
 
-    /// Starts, queues or rejects an aligned request or a partial write, depending on the engine's phase.
+    /// Starts an aligned request or a partial write, unless an earlier part has ended the engine.
     fn accept(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
-        let error = match self.phase {
-            Phase::Starting => {
-                self.ios.insert(io, Io::new(now, request));
-                self.backlog.push_back(io);
-                return;
-            }
-            Phase::Active => None,
-            Phase::Stopping { .. } if mutation!(StopOpen) => None,
-            //= docs/dev/replication.md#H1
-            Phase::Stopping { .. } | Phase::Stopped { .. } | Phase::Fenced => Some(IoError::Fenced),
-            Phase::Failed(_) => Some(IoError::Failed),
-        };
-        if let Some(error) = error {
+        if let Some(error) = self.end_error() {
             return self.complete(io, Err(error), out);
         }
         self.ios.insert(io, Io::new(now, request));
@@ -167,13 +175,6 @@ impl<P: Payload> Engine<P> {
         self.ios.insert(io, Io::new(now, Request::Flush));
         self.begin(now, io, out);
         io
-    }
-
-    /// Starts the requests that arrived before the engine was active.
-    pub(super) fn begin_backlog(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        for io in std::mem::take(&mut self.backlog) {
-            self.begin(now, io, out);
-        }
     }
 
     pub(super) fn is_pending(&self, io: IoId) -> bool {
@@ -487,9 +488,9 @@ impl<P: Payload> Engine<P> {
         }
     }
 
-    /// Returns whether any client request is in flight.
+    /// Returns whether any client request is in flight or in the backlog.
     pub(super) fn has_client_io(&self) -> bool {
-        self.ios.keys().any(|io| io.0 < FIRST_INTERNAL_IO)
+        self.backlog.len() > 0 || self.ios.keys().any(|io| io.0 < FIRST_INTERNAL_IO)
     }
 
     /// Returns whether an internal flush is in flight.
@@ -521,7 +522,7 @@ impl<P: Payload> Engine<P> {
         for io in self.pending_flushes() {
             let of = |sent: &super::message::Sent<P>| sent.purpose == Purpose::Io(io);
             for peer in self.peers.values_mut() {
-                peer.sent.retain(|_, sent| !of(sent));
+                peer.sent.retain(|sent| !of(sent));
             }
             if let Some(state) = self.ios.get_mut(&io) {
                 state.issued = false;

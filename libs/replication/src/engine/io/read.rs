@@ -166,6 +166,7 @@ impl<P: Payload> Engine<P> {
                     proposal.is_some_and(|proposal| proposal.maybe_removed.contains(replica)),
                     peer.speed.is_slow(),
                     Some(*replica) != self.local,
+                    peer.is_congested(),
                     peer.sent.len(),
                 )
             })

@@ -362,7 +362,7 @@ impl<P: Payload> Engine<P> {
         let ids: Vec<u64> = jobs.map(|(id, _)| *id).collect();
         for id in ids {
             if let Some(peer) = self.peers.get_mut(&replica) {
-                peer.sent.retain(|_, sent| sent.purpose != Purpose::Copy(id));
+                peer.sent.retain(|sent| sent.purpose != Purpose::Copy(id));
             }
             if let Some(job) = self.copies.get_mut(&id) {
                 job.targets &= !bit;

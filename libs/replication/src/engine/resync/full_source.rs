@@ -45,7 +45,7 @@ impl<P: Payload> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return false;
         };
-        let Some(sent) = peer.sent.get_mut(&op) else {
+        let Some(sent) = peer.sent.get(&op) else {
             return false;
         };
         if !matches!(
@@ -54,7 +54,7 @@ impl<P: Payload> Engine<P> {
         ) {
             return false;
         }
-        (sent.space, sent.at) = (NoSpaceRetry::Rejected, now);
+        peer.sent.restart(op, now, NoSpaceRetry::Rejected);
         peer.full = true;
         self.needs_advance = true;
         true
@@ -66,19 +66,18 @@ impl<P: Payload> Engine<P> {
         replica: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
-        let Some(peer) = self.peers.get_mut(&replica).filter(|peer| peer.is_open()) else {
+        let Some(peer) = self.peers.get(&replica).filter(|peer| peer.is_open()) else {
             return;
         };
         let Some(link) = peer.link_id() else { return };
-        let mut due = Vec::new();
-        for (op, sent) in &mut peer.sent {
-            if sent.space == NoSpaceRetry::Rejected && now.since(sent.at) >= RETRY_INTERVAL {
-                (sent.space, sent.at) = (NoSpaceRetry::Retried, now);
-                due.push((*op, sent.clone()));
-            }
-        }
-        for (op, sent) in due {
-            self.emit(replica, link, op, sent, out);
+        let due: Vec<OpId> = peer
+            .sent
+            .iter()
+            .filter(|(_, sent)| sent.space == NoSpaceRetry::Rejected && now.since(sent.at) >= RETRY_INTERVAL)
+            .map(|(op, _)| *op)
+            .collect();
+        for op in due {
+            self.emit_again(now, replica, link, op, NoSpaceRetry::Retried, out);
         }
     }
 

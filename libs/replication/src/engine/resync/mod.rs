@@ -240,7 +240,7 @@ impl<P: Payload> Engine<P> {
         for peer in self.peers.values_mut() {
             let earlier = |sent: &Sent<P>| sent.purpose == Purpose::Resync(replica);
             peer.sent
-                .retain(|_, sent| !earlier(sent) || mutation!(AttemptsMixed));
+                .retain(|sent| !earlier(sent) || mutation!(AttemptsMixed));
         }
         let (blocks, regions) = (self.blocks(), self.regions());
         let absent = |(id, member): (&ReplicaId, &crate::volume_row::ReplicaEntry)| match member.state {

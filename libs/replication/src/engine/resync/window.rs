@@ -7,16 +7,19 @@
 use std::time::Duration;
 
 use crate::engine::Counters;
-use crate::time::Time;
+use crate::time::{LEASE, Time};
 
 /// The window while clients send requests (512 KiB).
 const MIN_JOBS: usize = 2;
-/// The first window. Latency alone does not reduce it further, because a link may be slow without any load.
+/// The first window. A moderate latency does not reduce it further, because a link may be long without any load.
 const INITIAL_JOBS: usize = 4;
 /// The largest window (8 MiB). It sustains 2 GB/s if a read and a write together take 4 ms.
 const MAX_JOBS: usize = 32;
 /// A job that takes longer shows that queues are building up. This is far below the request deadlines.
 const TARGET_LATENCY: Duration = Duration::from_millis(100);
+
+/// A job that takes longer runs alone. The renewal of a lease must be able to pass the copies on its connection.
+const MAX_LATENCY: Duration = LEASE;
 
 /// The time and the number of client requests at the start or the end of a job.
 #[derive(Clone, Copy, Debug)]
@@ -66,9 +69,12 @@ impl Window {
             self.stale -= 1;
             return;
         }
-        let floor = if end.client_requests != start.client_requests && !mutation!(WindowIgnoresClients) {
+        let latency = end.at.since(start.at);
+        let floor = if latency > MAX_LATENCY {
+            1
+        } else if end.client_requests != start.client_requests && !mutation!(WindowIgnoresClients) {
             MIN_JOBS
-        } else if end.at.since(start.at) > TARGET_LATENCY {
+        } else if latency > TARGET_LATENCY {
             INITIAL_JOBS
         } else {
             self.jobs = (self.jobs + 1).min(MAX_JOBS);

@@ -86,8 +86,7 @@ impl<P: Payload> Engine<P> {
     /// removal.
     fn release_comparison(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
         for peer in self.peers.values_mut().filter(|_| !mutation!(ScrubStaleReply)) {
-            peer.sent
-                .retain(|_, sent| sent.purpose != Purpose::Digest(number));
+            peer.sent.retain(|sent| sent.purpose != Purpose::Digest(number));
         }
         self.unlock(now, Holder::Scrub(number), out);
     }

@@ -230,6 +230,13 @@ impl EventLoop {
         (relay.last_activity, relay.pinged) = (now(), false);
         let mut messages = Vec::new();
         let received = channel.received(completion, &mut self.reactor, &self.pool, &mut messages);
+        // All secondaries of this relay wait behind a large request.
+        if let Some(notice) = channel.progress_notice(now) {
+            let routes = self.forwarding.secondaries.values().filter_map(Secondary::route);
+            for (_, replica) in routes.filter(|(relay, _)| *relay == id) {
+                channel.push(&Header { replica, ..notice }, Body::None);
+            }
+        }
         self.relays_to_flush.push(id);
         for (header, body) in messages {
             match header.kind {

@@ -34,7 +34,8 @@ const FIRST_LINK: u64 = 1 << 48;
 /// Initial and maximum backoff after all relay nodes have been tried. A switchover takes some tens of
 /// milliseconds.
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
-/// Maximum duration of a stop. Requests that are still unanswered then fail, and the client must retry them.
+/// How long a stop may go without a reply. Requests that are still unanswered then fail, and the client must retry
+/// them.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the connection to a superseded primary stays open, so that its last replies can arrive.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,6 +89,7 @@ pub(in crate::engine) struct Forwarder {
     primary_suspended: bool,
     served: bool,
     last_error: String,
+    /// The time of the request to stop, or of the latest reply since then.
     stopping: Option<Time>,
     stopped: Option<bool>,
     /// This node is being promoted to primary, so no new connection is opened.
@@ -411,6 +413,7 @@ impl Forwarder {
             (_, Status::Ok | Status::MediaError | Status::DiskFailed | Status::Invalid) => {
                 // A busy connection carries no keepalives, so a normal reply also clears the flag.
                 self.primary_suspended = false;
+                self.stopping = self.stopping.map(|_| now);
                 let pending = self.pending.remove(&header.op);
                 out.extend(pending.map(|pending| complete(&pending, header.status, body)));
             }

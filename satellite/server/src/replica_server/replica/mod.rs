@@ -75,6 +75,8 @@ pub(super) struct Served {
     pub(super) data: RegisteredData,
     pub(super) meta: Fd,
     pub(super) files: Arc<OpenedFiles>,
+    /// The index of its pool in the thread's [`super::disk_turns::DiskTurns`].
+    pub(super) pool_index: usize,
     /// The connections that are bound to this replica.
     pub(super) conns: BTreeSet<ConnId>,
     /// The number of reactor operations and blocking tasks in flight.
@@ -163,6 +165,7 @@ impl Served {
             data,
             meta,
             files,
+            pool_index: 0,
             conns: BTreeSet::new(),
             pending: 0,
             map_batch: Batch::default(),

@@ -51,8 +51,14 @@ fn create_data(spec: &ReplicaSpec, data: &Path, progress: &RestoreProgress) -> R
     pre_resync_clone::remove_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
     if let Some(source) = spec.source {
         let snapshot = &spec.store.snapshot_path(source);
-        snapshot::restore(snapshot, data, spec.size, progress)
-            .map_err(at("restore the replica from snapshot", snapshot))?;
+        snapshot::restore(
+            snapshot,
+            data,
+            spec.size,
+            progress,
+            Some(&spec.store.background(spec.volume)),
+        )
+        .map_err(at("restore the replica from snapshot", snapshot))?;
         return Ok(());
     }
     let created = file::open_data(data, OpenData::Create { size: spec.size })?;

@@ -145,7 +145,7 @@ fn put_back(
     let copy = |(opened, file): &(&OpenedFile, &File)| {
         let target = unfinished(&opened.path);
         snapshot::remove(&target)?;
-        snapshot::restore(&proc_path(file), &target, file.metadata()?.len(), progress)
+        snapshot::restore(&proc_path(file), &target, file.metadata()?.len(), progress, None)
     };
     displaced.iter().try_for_each(copy)?;
     // As at the creation, the metadata gets its name last.

@@ -23,6 +23,7 @@ use stor_replication::replica::SnapshotError;
 use stor_satellite_control::failpoint;
 
 use crate::pool::data::{ReplicaData, reflink};
+use crate::pool::disk_queue::Background;
 use crate::pool::file::replica_files::unfinished;
 
 /// A snapshot starts only if one twentieth of the pool is free. The volume continues to write, and each write
@@ -217,7 +218,13 @@ impl RestoreProgress {
 
 /// Creates a replica's data file from a snapshot. On return the contents are durable, but the directory entry
 /// is not. The two files are independent afterwards. Without reflink, this reads and writes all data.
-pub(crate) fn restore(snapshot: &Path, data: &Path, size: u64, progress: &RestoreProgress) -> io::Result<()> {
+pub(crate) fn restore(
+    snapshot: &Path,
+    data: &Path,
+    size: u64,
+    progress: &RestoreProgress,
+    background: Option<&Background>,
+) -> io::Result<()> {
     let from = File::open(snapshot)?;
     if from.metadata()?.len() == 0 {
         // Reject the truncated file of an aborted snapshot, which would restore as a volume of zeroes.
@@ -239,7 +246,7 @@ pub(crate) fn restore(snapshot: &Path, data: &Path, size: u64, progress: &Restor
             {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            copy_data(snapshot, data, progress)?;
+            copy_data(snapshot, data, progress, background)?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -253,9 +260,19 @@ pub(crate) fn restore(snapshot: &Path, data: &Path, size: u64, progress: &Restor
 }
 
 /// Copies all data except holes, bypassing the page cache.
-fn copy_data(from: &Path, to: &Path, progress: &RestoreProgress) -> io::Result<()> {
-    let from = ReplicaData::open(from)?;
-    let mut to = ReplicaData::open_to_write(to)?;
+fn copy_data(
+    from: &Path,
+    to: &Path,
+    progress: &RestoreProgress,
+    background: Option<&Background>,
+) -> io::Result<()> {
+    let (mut from, mut to) = (ReplicaData::open(from)?, ReplicaData::open_to_write(to)?);
+    if let Some(background) = background {
+        (from, to) = (
+            from.in_background(background.clone()),
+            to.in_background(background.clone()),
+        );
+    }
     to.resize(from.size)?;
     progress.total.store(from.size, Ordering::Relaxed);
     let mut at = 0;

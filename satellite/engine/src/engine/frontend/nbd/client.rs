@@ -24,9 +24,6 @@ use crate::engine::request::{Outcome as Done, ReplyKind};
 /// and enough for a few small writes.
 const INBOX_SIZE: usize = 32 << 10;
 
-/// Maximum bytes of replies queued for a client. Above this limit, no more requests are read from it.
-const MAX_QUEUED_REPLY_BYTES: usize = 32 << 20;
-
 /// An error that closes a client connection.
 #[derive(Debug, Error)]
 pub(super) enum ClientError {
@@ -266,13 +263,13 @@ impl Client {
     }
 
     /// Whether the client sends requests faster than it reads their replies.
-    pub(super) fn is_backlogged(&self) -> bool {
-        self.out_bytes > MAX_QUEUED_REPLY_BYTES
+    pub(super) fn is_backlogged(&self, max_replies: usize) -> bool {
+        self.out_bytes > max_replies
     }
 
     /// Whether no more requests may be read from the client, whatever room the engine has.
-    pub(super) fn must_wait(&self) -> bool {
-        self.is_backlogged() || !self.incoming.is_empty()
+    pub(super) fn must_wait(&self, max_replies: usize) -> bool {
+        self.is_backlogged(max_replies) || !self.incoming.is_empty()
     }
 
     /// Resumes receiving.

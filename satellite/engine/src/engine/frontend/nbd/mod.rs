@@ -33,6 +33,8 @@ use client::{Client, Incoming};
 
 /// Maximum number of concurrent clients.
 const MAX_CLIENTS: usize = 64;
+/// The limit for the replies to a client in user space.
+const MAX_QUEUED_REPLY_BYTES: usize = 32 << 20;
 /// Delay before retrying a failed accept.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -47,6 +49,8 @@ pub(super) struct Server {
     export: Export,
     /// The client is the kernel's nbd driver or the agent, which repeat their requests on a new connection.
     client_retries: bool,
+    /// The most bytes of replies that may be queued for a client. Above this, no more requests are read from it.
+    max_replies: usize,
     /// `None` after a handover.
     listener: Option<Fd>,
     /// When to retry after a failed accept.
@@ -79,9 +83,17 @@ impl Server {
             source,
         })?;
         reactor.accept(listener, ACCEPT);
+        let is_kernel = matches!(config.transport, Transport::Nbd { .. });
         Ok(Self {
             export,
-            client_retries: matches!(config.transport, Transport::Nbd { .. }),
+            client_retries: is_kernel,
+            // The kernel's queue depth is a limit already. Its check of a late request can keep it from reading
+            // replies until it has sent the next request, so waiting for it could be a deadlock.
+            max_replies: if is_kernel {
+                usize::MAX
+            } else {
+                MAX_QUEUED_REPLY_BYTES
+            },
             listener: Some(listener),
             accept_at: None,
             clients: FastMap::default(),
@@ -159,7 +171,7 @@ impl Server {
         let Some(client) = self.clients.get_mut(&id) else {
             return;
         };
-        let pause = context.in_flight.is_full() || client.must_wait();
+        let pause = context.in_flight.is_full() || client.must_wait(self.max_replies);
         // An interrupted receive pauses the client even if the handover has been abandoned since.
         context.arrivals.paused |= pause || completion.result.is_err();
         let received = client.received(completion, pause, context.reactor, context.pool, &self.export);
@@ -178,7 +190,7 @@ impl Server {
     fn deliver(&mut self, id: u64, room: &mut Room, context: &mut Context<'_>) -> bool {
         match self.clients.get(&id) {
             Some(client) if client.incoming.is_empty() => return false,
-            Some(client) if client.is_backlogged() => return true,
+            Some(client) if client.is_backlogged(self.max_replies) => return true,
             Some(_) => {}
             None => return false,
         }
@@ -280,7 +292,7 @@ impl Frontend for Server {
 
     fn resume(&mut self, context: &mut Context<'_>) -> bool {
         for client in self.clients.values_mut() {
-            if client.must_wait() {
+            if client.must_wait(self.max_replies) {
                 context.arrivals.paused = true;
             } else {
                 client.resume(context.reactor);
