@@ -28,4 +28,6 @@ pub mod ublk;
 mod zeroing;
 
 pub use buffer::{Buf, BufPool, Shared};
-pub use reactor::{BackendChoice, Completion, Fd, Outcome, Reactor, ReactorError, Segment, Sync, Waker};
+pub use reactor::{
+    BackendChoice, Completion, Fd, Held, Outcome, Reactor, ReactorError, Segment, Sync, Waker,
+};

@@ -78,17 +78,20 @@ pub enum NbdError {
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// If a request gets no response within this time, the kernel drops its socket and resends the request on
-    /// another one.
-    pub request: Duration,
+    /// another one. Zero turns that off for a device with one socket, and sets the [`check_interval`] to 30 s. Any
+    /// other value also becomes that interval. `None` changes neither.
+    pub request: Option<Duration>,
     /// How long requests wait for new sockets after all sockets are lost.
     pub reconnect: Duration,
 }
 
 impl Timeouts {
     fn attributes(self) -> Attributes {
-        Attributes::default()
-            .u64(TIMEOUT, self.request.as_secs())
-            .u64(DEAD_TIMEOUT, self.reconnect.as_secs())
+        let attributes = Attributes::default().u64(DEAD_TIMEOUT, self.reconnect.as_secs());
+        match self.request {
+            Some(request) => attributes.u64(TIMEOUT, request.as_secs()),
+            None => attributes,
+        }
     }
 }
 
@@ -293,6 +296,23 @@ pub fn limit_discards(index: u32, bytes: u64) -> io::Result<()> {
     fs::write(
         format!("/sys/block/nbd{index}/queue/discard_max_bytes"),
         bytes.to_string(),
+    )
+}
+
+/// Returns how often the kernel looks at a request without a response. If the device has no request timeout, the
+/// kernel then logs the request, and resends it only if its socket has been replaced.
+pub fn check_interval(index: u32) -> Option<Duration> {
+    read_sysfs(index, "queue/io_timeout")?
+        .parse()
+        .ok()
+        .map(Duration::from_millis)
+}
+
+/// Sets the [`check_interval`]. Newer kernels wait for the requests in flight before they change it.
+pub fn set_check_interval(index: u32, interval: Duration) -> io::Result<()> {
+    fs::write(
+        format!("/sys/block/nbd{index}/queue/io_timeout"),
+        interval.as_millis().to_string(),
     )
 }
 

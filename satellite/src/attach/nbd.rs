@@ -1,9 +1,12 @@
 //! Block devices of the kernel's nbd driver, for the `nbd` transport.
 //!
-//! The kernel is a client of the engine's NBD socket and uses several connections. This module opens the
-//! connections, performs the handshake and passes them to the kernel over netlink. A device waits for its
-//! engine: if all connections are lost, writes stay queued in the kernel until [`NbdDevices::connect`]
-//! provides new ones.
+//! The kernel is a client of the engine's NBD socket. This module opens the connection, performs the handshake
+//! and passes it to the kernel over netlink. A device waits for its engine: if the connection is lost, writes stay
+//! queued in the kernel until [`NbdDevices::connect`] provides a new one.
+//!
+//! A device has one connection and no request timeout. Only then does the kernel wait for a slow engine, and still
+//! resend the requests of one that has crashed. With several connections it resends every late request, and the
+//! copies queue behind the originals until none ever ends.
 //!
 //! The owner of a device is stored in the kernel (`/sys/block/nbdN/backend`) as
 //! `stor:VOLUME:NODE:STATE-DIRECTORY`. Only devices of this node are ever modified.
@@ -30,26 +33,28 @@ use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, Teardown};
 use super::device_holders::{self, users};
 use crate::state_dir::Paths;
 
-/// Number of connections per device. An engine has a single data thread, so more connections only add
-/// overhead.
-const CONNECTIONS: usize = 4;
+/// The connections that are offered to an existing device. One that an earlier release created has this many, and
+/// keeps them until it is detached. The kernel ignores those that it does not need.
+const MAX_CONNECTIONS: usize = 4;
 
-/// The timeouts of a device in normal operation.
+/// The timeouts of a device in normal operation. [`tune`] must follow them.
 const TIMEOUTS: Timeouts = Timeouts {
-    // This also applies to requests in flight to a crashed engine, so a short timeout resumes I/O soon after
-    // a crash. If an engine is only slow, the timeout costs a new connection and the request is sent again.
-    request: Duration::from_secs(5),
+    request: Some(Duration::ZERO),
     // Effectively unlimited: requests wait until an administrator intervenes. The kernel requires a finite
     // value.
     reconnect: Duration::from_hours(30 * 24),
 };
 
+/// A request to a crashed engine is resent at most this long after the device has its new connection.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The timeouts of a device during a resize, when it cannot be given new connections ([`Control::set_size`]).
 /// `request_timeout` is how long the engine waits for a slow replica.
 fn resize_timeouts(request_timeout: Duration) -> Timeouts {
     Timeouts {
-        // A timeout would fail the request, so the engine gets time to remove the replica.
-        request: request_timeout + Duration::from_secs(20),
+        // A timeout would fail the request, so the engine gets time to remove the replica. Without one, the requests
+        // of an engine that crashes would never end.
+        request: Some(request_timeout + Duration::from_secs(20)),
         // If the engine crashes during the resize, this device's requests fail. With a long timeout, all nbd
         // devices would hang until the next boot.
         reconnect: Duration::from_secs(30),
@@ -58,13 +63,13 @@ fn resize_timeouts(request_timeout: Duration) -> Timeouts {
 
 /// The NBD transmission flag for a read-only export.
 const READ_ONLY: u16 = 1 << 1;
-/// The NBD transmission flag for write-zeroes, which is hidden from the kernel. The kernel would request 4
-/// GiB of zeroes at once, which a thin pool has to write, then time out after [`TIMEOUTS_VAR`] and retry forever.
-/// Without the flag, it sends zeroes as ordinary writes.
+/// The NBD transmission flag for write-zeroes, which is hidden from the kernel. The kernel would request 4 GiB of
+/// zeroes at once. A thin pool has to write them, and a resize or a handover would have to wait for that. Without
+/// the flag, the kernel sends zeroes as ordinary writes.
 const WRITE_ZEROES: u16 = 1 << 6;
 
 /// The largest discard request, in bytes. By default the kernel sends 4 GiB in one, which a pool may not finish
-/// within [`TIMEOUTS`].
+/// within [`resize_timeouts`].
 const MAX_DISCARD: u64 = 32 << 20;
 
 /// Timeout for each step of the NBD handshake with an engine.
@@ -188,8 +193,20 @@ impl NbdDevices {
         let mut control = Control::open().map_err(|error| failed(&error))?;
         let mut index = None;
         if let Some(device) = self.find(volume)?.first() {
-            match control.reconnect(device.index, &backend, &sockets, TIMEOUTS) {
-                Ok(()) => index = Some(device.index),
+            // Tuning waits for the requests in flight, which would never end if this engine crashed too. So it is
+            // repeated only after an interrupted resize.
+            let is_tuned = nbddev::check_interval(device.index) == Some(CHECK_INTERVAL);
+            let timeouts = Timeouts {
+                request: TIMEOUTS.request.filter(|_| !is_tuned),
+                ..TIMEOUTS
+            };
+            match control.reconnect(device.index, &backend, &sockets, timeouts) {
+                Ok(()) => {
+                    if !is_tuned {
+                        tune(device.index);
+                    }
+                    index = Some(device.index);
+                }
                 // The device was disconnected but is still held open. It must not be reused.
                 Err(error) => {
                     tracing::warn!(%volume, device = %device.path().display(), %error, "cannot reconnect the device; removing it");
@@ -207,8 +224,9 @@ impl NbdDevices {
         let index = if let Some(index) = index {
             index
         } else {
-            let index = control.connect(&new, &sockets).map_err(|error| failed(&error))?;
-            limit_discards(index);
+            let socket = sockets.get(..1).unwrap_or_default();
+            let index = control.connect(&new, socket).map_err(|error| failed(&error))?;
+            tune(index);
             index
         };
         // Verify that the device belongs to this volume before exposing it. A device from before an expansion
@@ -253,7 +271,7 @@ impl NbdDevices {
             set_socket_timeout(&socket, Timeout::Recv, None)?;
             Ok(socket)
         };
-        let sockets: io::Result<_> = (0..CONNECTIONS).map(|_| connect_one()).collect();
+        let sockets: io::Result<_> = (0..MAX_CONNECTIONS).map(|_| connect_one()).collect();
         let sockets = sockets.map_err(|error| {
             DeviceError::Failed(format!(
                 "cannot connect to the engine on {}: {error}",
@@ -286,8 +304,8 @@ impl NbdDevices {
                     .map_err(|error| failed(&error))?;
             }
             grown?;
-            // Linux 6.1 resets the limit with the size.
-            limit_discards(device.index);
+            // Linux 6.1 also resets the limit for discards with the size.
+            tune(device.index);
         }
         Ok(())
     }
@@ -359,9 +377,13 @@ impl NbdDevices {
     }
 }
 
-fn limit_discards(index: u32) {
+/// Sets what netlink cannot. The device works without it.
+fn tune(index: u32) {
+    if let Err(error) = nbddev::set_check_interval(index, CHECK_INTERVAL) {
+        tracing::warn!(index, %error, "cannot set the check interval of an nbd device; I/O will pause for up to 30 s if its engine crashes");
+    }
     if let Err(error) = nbddev::limit_discards(index, MAX_DISCARD) {
-        tracing::warn!(index, %error, "cannot limit the discards of an nbd device; large ones may time out and be repeated");
+        tracing::warn!(index, %error, "cannot limit the discards of an nbd device; large ones may delay a resize");
     }
 }
 

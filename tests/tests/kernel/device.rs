@@ -15,7 +15,7 @@ use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
 const VM_MEMORY_MIB: u32 = 1536;
-/// Twice the timeout after which the kernel drops an nbd connection.
+/// More than twice the interval at which the kernel looks for late nbd requests.
 const ENGINE_PAUSE_DURATION: Duration = Duration::from_secs(12);
 /// The nodes that hold the replicas.
 pub(crate) const NODES: [&str; 2] = ["s1", "s2"];
@@ -216,7 +216,7 @@ fn crash_under_fio(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> any
     let done = (|| {
         std::thread::sleep(Duration::from_secs(2));
         kill_engine(cluster, volume)?;
-        // During this pause the kernel drops the nbd connections and resends the outstanding requests.
+        // The kernel must wait for a paused engine, and the agent must not replace it.
         let engine = volume.engine(CLIENT)?;
         process::pause(engine, &cluster.dir())?;
         std::thread::sleep(ENGINE_PAUSE_DURATION);

@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::AttachmentSpec;
@@ -14,7 +15,8 @@ use stor_device::nbddev::{self, Control, Device, NewDevice, Timeouts};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
-use stor_tests::{skip, vm, wait};
+use stor_tests::writer::{OnLoss, Writer};
+use stor_tests::{process, skip, vm, wait};
 use stor_transport::nbd::{Command, REQUEST_BYTES, parse_request, simple};
 use uuid::Uuid;
 
@@ -160,13 +162,38 @@ fn nbd_device_keeps_its_connections_across_an_engine_handover() -> anyhow::Resul
     Driver::Nbd.with(test, |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         crate::faults::handover::check_upgrade_and_rollback(cluster, volume, "nbd")?;
-        let log = run_ok("dmesg", &["--kernel"])?;
-        ensure!(
-            !log.contains("Connection timed out"),
-            "the kernel resent a request:\n{log}"
-        );
-        Ok(())
+        check_nothing_was_resent()
     })
+}
+
+#[test]
+fn kernel_resends_nothing_to_an_engine_that_waits_for_its_replica() -> anyhow::Result<()> {
+    /// Longer than two of the intervals at which the kernel looks at its requests.
+    const PAUSE: Duration = Duration::from_secs(12);
+    let test = "nbd::kernel_resends_nothing_to_an_engine_that_waits_for_its_replica";
+    Driver::Nbd.with(test, |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1"])?;
+        let attachment = volume.attach(CLIENT, "nbd", false)?;
+        let medium = volume.medium(&attachment)?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(20)?;
+        let satellite = cluster.pid("s1").context("s1 is not running")?;
+        process::pause(satellite, &cluster.dir())?;
+        thread::sleep(PAUSE);
+        process::resume(satellite, &cluster.dir())?;
+        writer.wait_for(20)?;
+        check_nothing_was_resent()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+fn check_nothing_was_resent() -> anyhow::Result<()> {
+    let log = run_ok("dmesg", &["--kernel"])?;
+    ensure!(
+        !log.contains("Connection timed out"),
+        "the kernel resent a request:\n{log}"
+    );
+    Ok(())
 }
 
 /// Checks that an agent removes a stale device that an earlier agent of its node left for a detached volume,
@@ -238,7 +265,7 @@ impl ForeignDevice {
             // Only reads and writes are supported.
             flags: 1,
             timeouts: Timeouts {
-                request: wait::LONG,
+                request: Some(wait::LONG),
                 reconnect: wait::LONG,
             },
             backend,
