@@ -61,7 +61,7 @@ pub(crate) enum ClassVerb {
         /// Eject a replica that responds to nothing for this long: 500ms to 30s [default: 1.5s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         silence_timeout: Option<u32>,
-        /// Eject a replica that takes this long for a request: 6s to 2m, and at least twice the silence timeout
+        /// Eject a replica that makes no progress for this long: 6s to 2m, and at least twice the silence timeout
         /// [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         request_timeout: Option<u32>,

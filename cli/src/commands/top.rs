@@ -1,7 +1,7 @@
-//! `storctl top`: live I/O by volume and node.
+//! `storctl top`: live I/O by volume, node and pool.
 
 use clap::Args;
-use stor_api::objects::{IoRates, IoReport, NamedIo};
+use stor_api::objects::{IoRates, IoReport, NamedIo, PoolLoad};
 use stor_api::size;
 
 use crate::context::Context;
@@ -14,7 +14,7 @@ pub(crate) struct TopArgs {
     /// Show only this volume
     #[arg(value_parser = parse::existing)]
     volume: Option<String>,
-    /// Maximum number of volumes and of nodes to show
+    /// Maximum number of volumes, of nodes and of pools to show
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     /// Print one sample and exit; the default unless a table is printed to a terminal
@@ -46,7 +46,35 @@ fn render(report: &IoReport) -> String {
         text.push('\n');
         text.push_str(&table("NODE", &report.nodes).render(None));
     }
+    if !report.pools.is_empty() {
+        text.push('\n');
+        text.push_str(&pools(&report.pools).render(None));
+    }
     text
+}
+
+fn pools(loads: &[PoolLoad]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("POOL"),
+        Column::left("NODE"),
+        Column::right("QUEUE"),
+        Column::right("LATENCY"),
+        Column::left("SATURATED"),
+    ]);
+    for load in loads {
+        table.row([
+            load.name.as_str().into(),
+            load.node.as_str().into(),
+            format!("{:.1}", load.queue).into(),
+            latency(load.latency_seconds).into(),
+            if load.saturated {
+                Cell::new("yes", Tone::Bad)
+            } else {
+                "no".into()
+            },
+        ]);
+    }
+    table
 }
 
 fn table(title: &'static str, entries: &[NamedIo]) -> Table {
@@ -122,6 +150,7 @@ mod tests {
         let report = json!({
             "total": rates, "history": [],
             "volumes": [{"name": "db1", "rates": rates}], "nodes": [{"name": "k1", "rates": rates}],
+            "pools": [{"name": "hdd", "node": "s1", "queue": 38.25, "latency_seconds": 0.25, "saturated": true}],
         });
         let text = render(&serde_json::from_value(report).unwrap());
         let text = anstream::adapter::strip_str(&text).to_string();
@@ -132,6 +161,7 @@ mod tests {
             lines[2].starts_with("(total) 0 1200") && lines[5].starts_with("k1 0 1200"),
             "{text}"
         );
+        assert_eq!(lines[8], "hdd s1 38.2 250.00 ms yes");
         assert!(render(&IoReport::default()).contains("nothing is attached"));
     }
 }

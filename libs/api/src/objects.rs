@@ -45,7 +45,7 @@ pub use format::{
     VolumeRequest,
 };
 pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
-pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, UsageSample};
+pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, PoolLoad, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
 pub use login::{
     GroupMapping, Login, LoginMethods, LoginRequest, MappingsChange, OidcClient, OidcSettings, Session,

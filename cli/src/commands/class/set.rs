@@ -56,7 +56,7 @@ pub(crate) struct SetArgs {
     /// Eject a replica that responds to nothing for this long: 500ms to 30s; '' for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     silence_timeout: Option<Timeout>,
-    /// Eject a replica that takes this long for a request: 6s to 2m, and at least twice the silence timeout; ''
+    /// Eject a replica that makes no progress for this long: 6s to 2m, and at least twice the silence timeout; ''
     /// for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     request_timeout: Option<Timeout>,

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use stor_api::objects::{ClusterHistory, IoReport, Pool};
 use stor_catalogue::node;
 use stor_catalogue::volume::{self, VolumeFilter};
+use stor_decisions::status;
 
 use super::Result;
 use super::lookup::require_volume;
 use crate::cluster::Context;
 
-/// Reports the I/O of one volume, or of all that the caller may see. Lists at most `limit` volumes and nodes.
+/// Reports the I/O of one volume, or of all that the caller may see. Lists at most `limit` volumes, nodes
+/// and pools.
 pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result<IoReport> {
     let mut view = ctx.read_view().await?;
     let rows = match (volume, ctx.tenant()) {
@@ -34,7 +36,11 @@ pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result
     let visible: BTreeSet<&str> = visible.map(|node| node.name.as_str()).collect();
     let whole_cluster = volume.is_none() && ctx.tenant().is_none();
     let history = ctx.cluster().io_history();
-    Ok(history.report(&rows, whole_cluster, |node| visible.contains(node), limit))
+    let mut report = history.report(&rows, whole_cluster, |node| visible.contains(node), limit);
+    if whole_cluster {
+        report.pools = status::pool_loads(&view.observations, limit);
+    }
+    Ok(report)
 }
 
 /// Reports the last 24 hours of the whole cluster.

@@ -31,7 +31,11 @@ pub fn summarize<'a>(
             // During a recovery, every served replica without a row is reported as unknown.
             volume::volumes_matching(view.rows(), VolumeFilter::All).await?
         } else {
-            volume::volumes(view.rows(), &triage.notable).await?
+            let mut ids = status::overloading_volumes(&view.observations);
+            ids.extend_from_slice(&triage.notable);
+            ids.sort_unstable();
+            ids.dedup();
+            volume::volumes(view.rows(), &ids).await?
         };
         let tombstones = replica::tombstones(view.rows(), None).await?;
         let snapshots =

@@ -81,6 +81,7 @@ let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node)))
             (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
             @if let Ok(io) = &io { (busiest(io)) }
         }
+        @if let Ok(io) = &io { (pool_loads(io)) }
         (running)
         (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
     })
@@ -183,6 +184,26 @@ fn check(check: &Check) -> Markup {
 
 fn tile(page: &str, good: u64, total: u64, label: &str) -> Markup {
     html! { a.card.tile.warn[good < total] href=(page) { strong { (good) span.muted { " / " (total) } } (label) } }
+}
+
+fn pool_loads(io: &IoReport) -> Markup {
+    let rows = io.pools.iter().map(|load| {
+        [
+            html! { (text(&load.name)) @if load.saturated { p.muted { "saturated" } } },
+            link("node", &load.node),
+            text(format!("{:.1}", load.queue)),
+            text(load.latency_seconds.map(chart::latency).unwrap_or_default()),
+        ]
+    });
+    card(
+        "Busiest pools",
+        "",
+        table(
+            ["Pool", "Node", ">Queue", ">Latency"],
+            rows,
+            "No pool reports its load.",
+        ),
+    )
 }
 
 fn busiest(io: &IoReport) -> Markup {

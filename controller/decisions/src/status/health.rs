@@ -35,6 +35,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(unreleased_pools(inputs.observed));
     checks.extend(volumes(inputs.rows, inputs.volumes, inputs.observed));
     checks.extend(super::waits::checks(inputs.rows, inputs.observed));
+    checks.extend(super::overload::checks(inputs.rows, inputs.observed));
     checks.extend(super::state_directories::checks(inputs.observed));
     checks.extend(super::tasks::checks(inputs.observed));
     checks.extend(super::webhooks::checks(inputs.webhook_deliveries));

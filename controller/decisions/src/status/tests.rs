@@ -28,6 +28,7 @@ use crate::status;
 mod fsck;
 mod health;
 mod nodes;
+mod overload;
 mod snapshots;
 mod volumes;
 mod waits;

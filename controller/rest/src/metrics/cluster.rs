@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use stor_api::objects::{
-    Check, Health, Schedule, ScheduleState, Severity, Status, TargetState, Volume, VolumeState,
+    Check, Health, PoolLoad, Schedule, ScheduleState, Severity, Status, TargetState, Volume, VolumeState,
 };
 use stor_catalogue::{event, node, volume};
 use stor_cluster::cluster::{Cluster, ClusterError, ReadView};
 use stor_cluster::operations::target;
 use stor_decisions::observed::Observations;
-use stor_decisions::status::volume_state_name;
+use stor_decisions::status::{pool_loads, volume_state_name};
 use stor_proto::satellite::PoolStatus;
 
 use super::definitions as metric;
@@ -173,6 +173,21 @@ fn add_pools(page: &mut Page, nodes: &[&str], observed: &Observations) {
     add(metric::METADATA_USED, |pool| {
         is_thin(pool).then_some(pool.metadata_used_bytes)
     });
+    let loads = pool_loads(observed, usize::MAX);
+    let loads = loads.iter().filter(|load| nodes.contains(&load.node.as_str()));
+    let samples = |value: fn(&PoolLoad) -> f64| {
+        loads.clone().map(move |load| {
+            (
+                vec![("node", load.node.as_str()), ("pool", load.name.as_str())],
+                value(load),
+            )
+        })
+    };
+    page.floats(metric::POOL_QUEUE, samples(|load| load.queue));
+    page.floats(
+        metric::POOL_LATENCY,
+        samples(|load| load.latency_seconds.unwrap_or(0.0)),
+    );
 }
 
 fn is_thin(pool: &PoolStatus) -> bool {

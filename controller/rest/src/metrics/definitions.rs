@@ -44,6 +44,10 @@ metrics! {
         "Leader only: sectors for which the pool has returned wrong data since its satellite started.";
     POOL_CHECKSUM_REPAIRS: COUNTER "stor_pool_checksum_repairs_total"
         "Leader only: damaged sectors of the pool that were rewritten since its satellite started.";
+    POOL_QUEUE: GAUGE "stor_pool_queue_requests"
+        "Leader only: mean number of requests that wait for the pool's disk or are in it.";
+    POOL_LATENCY: GAUGE "stor_pool_latency_seconds"
+        "Leader only: mean latency of a request to the pool, with its wait; 0 if the pool is idle.";
     METADATA_CAPACITY: GAUGE "stor_pool_metadata_capacity_bytes"
         "Leader only: metadata capacity of a thin pool.";
     METADATA_USED: GAUGE "stor_pool_metadata_used_bytes" "Leader only: used metadata space of a thin pool.";

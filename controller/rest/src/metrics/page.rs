@@ -45,7 +45,8 @@ impl Page {
         self.floats(metric, samples.map(|(labels, value)| (labels, seconds(value))));
     }
 
-    fn floats<'a>(&mut self, metric: Metric, samples: impl Iterator<Item = (Labels<'a>, f64)>) {
+    /// Adds a counter or gauge with fractions.
+    pub(super) fn floats<'a>(&mut self, metric: Metric, samples: impl Iterator<Item = (Labels<'a>, f64)>) {
         let samples = samples.map(|(labels, value)| {
             let mut sample = labelled(&labels);
             if metric.kind == MetricType::COUNTER {

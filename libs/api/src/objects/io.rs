@@ -58,6 +58,26 @@ pub struct IoReport {
     pub volumes: Vec<NamedIo>,
     /// The nodes on which the volumes are attached, highest IOPS first.
     pub nodes: Vec<NamedIo>,
+    /// The pools, longest queue first. Only in the report of the whole cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<PoolLoad>,
+}
+
+/// The load of a pool on one node, averaged over the last few seconds. It includes background work.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PoolLoad {
+    /// Name of the pool.
+    pub name: String,
+    /// Its node.
+    pub node: String,
+    /// Mean number of requests that wait for the disk or are in it.
+    pub queue: f64,
+    /// Mean latency of a request, with its wait. Absent if none has completed.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub latency_seconds: Option<f64>,
+    /// Whether clients want more than the disk can give.
+    pub saturated: bool,
 }
 
 /// The last 24 hours of the cluster, with one sample every five minutes, oldest first. A new leader starts with
