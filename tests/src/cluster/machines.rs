@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     /// Returns the mount point of a storage node's disk.
-    fn disk(&self, node: &str) -> PathBuf {
+    pub fn disk(&self, node: &str) -> PathBuf {
         self.dir().join(node).join("pool")
     }
 

@@ -1,0 +1,68 @@
+//! Clients that want ten times more than a disk or a link can give, while nothing fails.
+
+mod disk_limit;
+mod load;
+
+use anyhow::ensure;
+use stor_tests::cluster::{self, CLIENT, Cluster, machine_of};
+use stor_tests::network::Network;
+use stor_tests::skip;
+
+use self::disk_limit::DiskLimit;
+use self::load::{Load, NODES};
+
+const HARD_DISK_IOPS: u32 = 150;
+const SLOW_LINK_KBITS: u32 = 50_000;
+
+fn on_machines(
+    name: &str,
+    missing: Option<String>,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    if let Some(missing) = Network::missing().or(missing) {
+        skip::skipped(name, &missing);
+        return Ok(());
+    }
+    cluster::with_machines(test)
+}
+
+#[test]
+fn volumes_share_hard_disks_and_keep_their_replicas() -> anyhow::Result<()> {
+    on_machines("busy hard disks", DiskLimit::missing(), |cluster| {
+        let load = Load::prepare(cluster)?;
+        let limit = DiskLimit::apply(cluster, &NODES, HARD_DISK_IOPS)?;
+        let warning = load.run(&["--rw=randwrite", "--bs=4k", "--iodepth=256"], "POOL_SATURATED")?;
+        ensure!(warning.contains("busy"), "no busy volume is named: {warning}");
+        drop(limit);
+        load.verify()
+    })
+}
+
+#[test]
+fn writes_share_a_full_link_and_keep_their_replicas() -> anyhow::Result<()> {
+    check_full_links("--rw=write", &NODES)
+}
+
+#[test]
+fn reads_share_a_full_link_and_keep_their_replicas() -> anyhow::Result<()> {
+    check_full_links("--rw=read", &[CLIENT])
+}
+
+/// Slows down the traffic to `receivers`, and overloads it with large requests.
+fn check_full_links(direction: &str, receivers: &[&str]) -> anyhow::Result<()> {
+    on_machines("a full link", None, |cluster| {
+        let throttle = |kbits| {
+            let mut machines = receivers.iter().map(|node| machine_of(node));
+            machines.try_for_each(|machine| cluster.network()?.throttle(&machine, kbits))
+        };
+        let load = Load::prepare(cluster)?;
+        throttle(Some(SLOW_LINK_KBITS))?;
+        let warning = load.run(&[direction, "--bs=256k", "--iodepth=64"], "NODE_SATURATED")?;
+        ensure!(
+            warning.contains(&format!("node {CLIENT}")) && warning.contains("busy"),
+            "the client or its busy volumes are not named: {warning}"
+        );
+        throttle(None)?;
+        load.verify()
+    })
+}
