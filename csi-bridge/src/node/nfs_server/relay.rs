@@ -1,7 +1,7 @@
 //! A TCP relay in front of NFS-Ganesha, which admits the listed clients and hides their addresses.
 //!
-//! Ganesha 9 lets a client reclaim its locks only from the address that it had before. Behind a Service, a node's
-//! source address depends on where the server runs, so it changes in a failover.
+//! By default, Ganesha lets a client reclaim its locks only from the address that it had before. Behind a
+//! Service, a node's source address depends on where the server runs, so it changes in a failover.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

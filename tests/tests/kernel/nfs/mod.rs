@@ -3,6 +3,7 @@
 
 mod client;
 mod failover;
+mod listeners;
 mod mounts;
 mod server;
 mod xfstests;

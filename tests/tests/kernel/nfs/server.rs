@@ -16,7 +16,7 @@ use stor_tests::{process, wait};
 use super::{Export, NODES};
 
 pub(super) const GANESHA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nfs/ganesha");
-const STATUS_PORT: u16 = 2050;
+pub(super) const STATUS_PORT: u16 = 2050;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The files that `tests/nfs/build-ganesha` provides.
