@@ -3,6 +3,7 @@
 use sqlx::SqliteConnection;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
+use crate::Time;
 use crate::command::{Action, By, Note};
 use crate::context::Apply;
 use crate::db::{Loading, from_columns, query, statements, stored_text};
@@ -57,7 +58,7 @@ pub struct AuditEntry {
     /// Sequence number, which increases by one with each entry. Expired denials leave gaps.
     pub seq: u64,
     /// Time of the change.
-    pub time: String,
+    pub time: Time,
     /// The principal that requested the change.
     pub who: String,
     /// The origin of the request.

@@ -19,6 +19,7 @@ use stor_backup::job::{Deletion, Task};
 use stor_replication::ids::{View, VolumeId};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
@@ -60,8 +61,8 @@ pub struct By {
 /// The payload of a Raft log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
-    /// Time of the proposal, RFC 3339 in UTC. Used for events and creation times.
-    pub at: String,
+    /// Time of the proposal. Used for events and creation times.
+    pub at: Time,
     /// The client that requested the change, for the audit log. `None` for internal commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "by")]
@@ -345,17 +346,17 @@ commands! {
     /// Resets the checksum errors of a pool.
     ClearPoolErrors(args: pool::ClearPoolErrors) => clear_pool_errors(args), since CHECKSUMS;
 
-    /// Starts a new timeline and marks all volumes as unverified. This is the first entry after a restore
+    /// Starts a new timeline and marks all volumes as possibly stale. This is the first entry after a restore
     /// from a backup.
     #[serde(rename = "begin-history")]
     BeginTimeline(new: recovery::NewTimeline) => begin_timeline(new), since 0;
-    /// Marks volumes as unverified, because replicas or engines report newer views than the catalogue has.
+    /// Marks volumes as possibly stale, because replicas or engines report newer views than the catalogue has.
     #[serde(rename = "doubt-volumes")]
     MarkUnverified {
         /// Each volume with its reported view.
         #[serde(rename = "seen")]
         reported: Vec<(VolumeId, View)>,
-    } => mark_unverified(reported), since 0;
+    } => mark_maybe_stale(reported), since 0;
     /// Marks volumes as verified: every node that could hold a newer view has reported, and none has one.
     #[serde(rename = "trust-volumes")]
     MarkVerified {

@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 
+use crate::Time;
 use crate::db::{Arguments, Query, query};
 use crate::feature_version::NEWEST;
 use crate::outcome::{Object, Outcome, Rejected};
@@ -61,7 +62,7 @@ pub(crate) struct Apply<'a> {
     /// The cluster feature version; see [`crate::feature_version`].
     pub feature_version: u32,
     pub index: u64,
-    pub at: &'a str,
+    pub at: &'a Time,
     pub dry_run: bool,
     /// The tenant that issued the command, if any. Only its objects are visible.
     pub tenant: Option<&'a str>,

@@ -13,6 +13,8 @@ use stor_input::text::printable;
 use stor_replication::ids::{ConfigSeq, Lineage, ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use crate::Time;
+
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// A query in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
@@ -81,6 +83,7 @@ macro_rules! encodings {
 
 encodings! {
     str, String, bool, u8, u16, u32, i64 => |value| value;
+    Time => |time| time.as_str();
     u64 => |value| integer(*value);
     ConfigSeq => |config| integer(config.0);
     ReplicaId => |replica| replica.0;

@@ -19,6 +19,7 @@ pub mod outcome;
 mod state_machine;
 #[cfg(test)]
 mod tests;
+mod time;
 
 // For the test fixture, which other crates compile too.
 #[cfg(test)]
@@ -35,6 +36,7 @@ pub use db::Loading;
 pub use objects::*;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
 pub use state_machine::{apply, check};
+pub use time::Time;
 
 /// The schema migrations.
 pub static MIGRATOR: LazyLock<Migrator> =

@@ -5,7 +5,7 @@
 pub struct LogFilter<'a> {
     /// A substring of the entry. The case of ASCII letters is ignored.
     pub text: &'a str,
-    /// The earliest time, in the format of [`crate::Command::at`].
+    /// The earliest time, as the text of a [`crate::Time`].
     pub since: &'a str,
     /// The latest time.
     pub until: &'a str,

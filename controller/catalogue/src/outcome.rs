@@ -196,11 +196,11 @@ pub enum Rejected {
         #[serde(rename = "why")]
         reason: String,
     },
-    /// The volume is unverified: its row may be older than its data.
+    /// The volume is possibly stale: its row may be older than its data.
     #[error("the catalogue may be older than the data of {object}")]
     #[serde(rename = "behind")]
     StaleCatalogue {
-        /// The unverified volume.
+        /// The possibly stale volume.
         object: Object,
     },
     /// The command would discard the data of a protected volume.

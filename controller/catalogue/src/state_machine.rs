@@ -5,6 +5,7 @@
 use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 
+use crate::Time;
 use crate::command::{Action, Command};
 use crate::context::{Apply, ApplyError, ApplyResult, unsupported_version};
 use crate::feature_version::NEWEST;
@@ -53,7 +54,7 @@ pub fn check<'a>(
             conn,
             feature_version: version,
             index: 0,
-            at: "",
+            at: &Time::default(),
             dry_run: true,
             tenant,
             actor: None,

@@ -103,7 +103,7 @@ async fn create_at(
         history: timeline.id.to_string(),
         generation: timeline.generation,
         applied: origin.index,
-        at: now(),
+        at: now().to_string(),
         version: env!("CARGO_PKG_VERSION").into(),
         controller: raft.me().name.clone(),
         complete,

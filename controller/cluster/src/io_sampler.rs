@@ -30,7 +30,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 
 async fn sample(cluster: &Cluster, meter: &mut Meter) -> Result<(), ClusterError> {
     let mut view = cluster.local_read_view().await?;
-    let time = now();
+    let time = now().to_string();
     let active = meter.measure(&view.observations, Instant::now());
     let ids: BTreeSet<String> = active.keys().map(|(volume, _)| volume.to_string()).collect();
     let rows = volume::volumes(view.rows(), &Vec::from_iter(ids)).await?;

@@ -60,7 +60,8 @@ impl Coverage {
     pub(crate) fn details(&self, row: &Volume, observed: &Observations) -> VolumeDetails {
         let mut details = status::volume_details(row, observed);
         let last = self.backups.get(&row.row.volume).cloned();
-        details.last_backup = last.map(|last| LastBackup::new(last.remote, last.name, last.created));
+        details.last_backup =
+            last.map(|last| LastBackup::new(last.remote, last.name, last.created.to_string()));
         if let Some(Class { spec, .. }) = self
             .classes
             .iter()
@@ -90,7 +91,7 @@ impl Coverage {
             .filter_map(|one| {
                 Cron::of(&one.spec)
                     .ok()?
-                    .next_after(since.max(one.replanned.as_ref().unwrap_or(&one.created).parse().ok()?))
+                    .next_after(since.max(one.replanned.as_ref().unwrap_or(&one.created).timestamp()?))
             })
             .min()
     }

@@ -221,7 +221,7 @@ fn log(seed: u64) -> Vec<Command> {
         actions.push(action(&mut random, index));
     }
     let at = |(index, action)| Command {
-        at: format!("2026-01-01T00:{:02}:00Z", index % 60),
+        at: format!("2026-01-01T00:{:02}:00Z", index % 60).as_str().into(),
         principal: None,
         action,
     };

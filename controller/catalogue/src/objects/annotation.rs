@@ -8,6 +8,7 @@ use sqlx::SqliteConnection;
 use stor_api::objects::is_linstor_definition;
 use stor_replication::ids::VolumeId;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, from_columns, from_json, query, statements, words};
 use crate::feature_version::ANNOTATIONS;
@@ -114,7 +115,7 @@ pub struct Annotation {
     /// Whether the annotation stays when its object is deleted.
     pub keep: bool,
     /// Time of the first write.
-    pub created: String,
+    pub created: Time,
     /// Index of the log entry that last changed the annotation.
     pub revision: u64,
     /// What the annotation counts towards the size limit.
@@ -237,7 +238,7 @@ impl Apply<'_> {
                 &write.name,
                 &owner,
                 write.keep,
-                stored.as_ref().map_or(self.at, |stored| stored.created.as_str()),
+                stored.as_ref().map_or(self.at, |stored| &stored.created),
                 self.index,
                 bytes,
                 &write.value,

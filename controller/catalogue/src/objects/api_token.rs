@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Loading, json, query, statements, words};
 use crate::feature_version::{INTEGRATIONS, SOURCE_NETWORKS};
@@ -60,8 +61,8 @@ pub struct NewApiToken {
     pub secret: String,
     /// The role that the token grants.
     pub role: Role,
-    /// Expiry time, RFC 3339. `None` if the token never expires.
-    pub expires: Option<String>,
+    /// Expiry time. `None` if the token never expires.
+    pub expires: Option<Time>,
     /// Fingerprint of the CA that the token pins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "authority")]
@@ -86,9 +87,9 @@ pub struct ApiToken {
     /// Name of the role; see [`Role::word`].
     pub role: String,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Expiry time, if any.
-    pub expires: Option<String>,
+    pub expires: Option<Time>,
     /// The tenant that owns the token, if any.
     pub tenant: Option<String>,
     /// The source networks.
@@ -117,9 +118,9 @@ impl FromRow<'_, SqliteRow> for ApiToken {
 }
 
 impl ApiToken {
-    /// Whether the token has expired at time `at` (RFC 3339 in UTC, as in commands).
-    pub fn is_expired(&self, at: &str) -> bool {
-        self.expires.as_deref().is_some_and(|expires| expires <= at)
+    /// Whether the token has expired at time `at`.
+    pub fn is_expired(&self, at: &Time) -> bool {
+        self.expires.as_ref().is_some_and(|expires| expires <= at)
     }
 }
 

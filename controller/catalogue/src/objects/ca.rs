@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 use stor_pki::{KeyId, RevokedKeys, TrustBundle};
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
 use crate::objects::recovery;
@@ -142,7 +143,7 @@ pub fn joined(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<String>> {
 pub fn tokens_pinning_other_ca<'a>(
     conn: &'a mut SqliteConnection,
     issuing: &'a str,
-    at: &'a str,
+    at: &'a Time,
 ) -> Loading<'a, (Vec<String>, Vec<String>)> {
     Box::pin(async move {
         let api = query(API_TOKENS_PINNING_OTHER_CA, (issuing, at))

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
 use crate::objects::node::{self, NodeKind, StoredNodeSpec};
@@ -40,8 +41,8 @@ pub struct JoinToken {
     pub role: String,
     /// Name of the node or controller that may join with the token.
     pub name: String,
-    /// Expiry time, RFC 3339.
-    pub expires: String,
+    /// Expiry time.
+    pub expires: Time,
     /// Fingerprint of the key that joined with the token, once it is used.
     pub used_by: Option<String>,
     /// If set, any number of this tenant's diskless nodes may join with the token, under names of their
@@ -62,8 +63,8 @@ pub struct NewToken {
     pub role: String,
     /// Name of the node or controller that may join with the token.
     pub name: String,
-    /// Expiry time, RFC 3339.
-    pub expires: String,
+    /// Expiry time.
+    pub expires: Time,
     /// Fingerprint of the CA that the token pins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "authority")]
@@ -242,14 +243,10 @@ impl Apply<'_> {
         let Some(found) = found else {
             return Err(object.not_found());
         };
-        if let Some(tenant) = found
-            .tenant
-            .as_deref()
-            .filter(|_| found.expires.as_str() >= self.at)
-        {
+        if let Some(tenant) = found.tenant.as_deref().filter(|_| found.expires >= *self.at) {
             return self.join_tenant(tenant, identity, key).await;
         }
-        let state = if found.expires.as_str() < self.at {
+        let state = if found.expires < *self.at {
             Some(format!("expired at {}", found.expires))
         } else if (found.role.as_str(), found.name.as_str()) != identity {
             Some(format!("was issued for {} {}", found.role, found.name))

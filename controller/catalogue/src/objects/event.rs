@@ -8,6 +8,7 @@ use stor_api::objects::Severity;
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
 use crate::feature_version::SCHEDULE_CONTROLS;
@@ -47,7 +48,7 @@ pub struct Event {
     /// Sequence number, which increases by one with each event.
     pub seq: u64,
     /// Time of the event.
-    pub time: String,
+    pub time: Time,
     /// `info`, `warning` or `error`.
     pub severity: String,
     /// The event kind, such as `volume-created`.

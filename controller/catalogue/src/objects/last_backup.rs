@@ -8,6 +8,7 @@ use sqlx::{FromRow, SqliteConnection};
 use stor_backup::job::Task;
 use stor_replication::ids::VolumeId;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, from_columns, query, statements, uuid};
 use crate::objects::backup::{Job, JobResult};
@@ -41,8 +42,8 @@ pub struct LastBackup {
     pub remote: String,
     /// Backup name.
     pub name: String,
-    /// When its snapshot was taken, in RFC 3339.
-    pub created: String,
+    /// When its snapshot was taken.
+    pub created: Time,
 }
 
 from_columns! { LastBackup: remote, name, created }

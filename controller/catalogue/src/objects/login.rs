@@ -5,6 +5,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_api::objects::OidcSettings;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
 use crate::feature_version::INTEGRATIONS;
@@ -51,9 +52,9 @@ pub struct Session {
     /// For a user: the revision of the provider's settings that gave the role.
     pub provider: Option<u64>,
     /// Time of the login.
-    pub created: String,
+    pub created: Time,
     /// Expiry time.
-    pub expires: String,
+    pub expires: Time,
     /// For a user: the provider's subject ID, which survives a change of the name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
@@ -94,14 +95,14 @@ pub fn session<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, O
 }
 
 /// Loads the sessions that have not expired at `now`, ordered by ID.
-pub fn sessions<'a>(conn: &'a mut SqliteConnection, now: &'a str) -> Loading<'a, Vec<Session>> {
+pub fn sessions<'a>(conn: &'a mut SqliteConnection, now: &'a Time) -> Loading<'a, Vec<Session>> {
     query(SESSIONS, now).all(conn)
 }
 
 /// Loads the sessions that the selector of [`crate::Action::EndSession`] covers, even if they have expired. A user's
 /// sessions include those under an earlier name.
 pub async fn selected_sessions(conn: &mut SqliteConnection, selector: &str) -> Result<Vec<Session>> {
-    let all = sessions(conn, "").await?.into_iter();
+    let all = sessions(conn, &Time::default()).await?.into_iter();
     let (mut selected, mut others): (Vec<_>, Vec<_>) = all.partition(|one| one.is_selected_by(selector));
     if selector.starts_with("user:") {
         others.retain(|other| {

@@ -7,6 +7,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_backup::Settings;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
 use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS, when};
@@ -30,7 +31,7 @@ pub struct Remote {
     /// Its settings.
     pub spec: StoredRemoteSpec,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Index of the last entry that changed it.
     pub revision: u64,
 }

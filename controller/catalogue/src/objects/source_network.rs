@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use sqlx::SqliteConnection;
 use thiserror::Error;
 
+use crate::Time;
 use crate::db::{Json, Loading, query, statements};
 use crate::objects::api_token::ApiToken;
 
@@ -92,7 +93,7 @@ pub enum NetworkError {
 pub fn token_for<'a>(
     conn: &'a mut SqliteConnection,
     address: IpAddr,
-    at: &'a str,
+    at: &'a Time,
 ) -> Loading<'a, Option<ApiToken>> {
     let networks: Vec<_> = Network::containing(address).map(|one| one.to_string()).collect();
     Box::pin(async move {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, query, statements};
 use crate::objects::enrollment::DELETE_TENANT_JOIN_TOKENS;
@@ -48,7 +49,7 @@ pub struct Tenant {
     /// Number of snapshots, including those of deleted volumes.
     pub snapshots: u64,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Index of the last log entry that changed the tenant.
     pub revision: u64,
 }

@@ -47,7 +47,7 @@ async fn run_as(c: &mut Catalogue, tenant: Option<&str>, action: Action) -> Repl
         tenant: tenant.map(str::to_owned),
     });
     let command = Command {
-        at: c.index.to_string(),
+        at: c.index.to_string().as_str().into(),
         principal,
         action,
     };

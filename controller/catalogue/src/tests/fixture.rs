@@ -49,7 +49,9 @@ impl Catalogue {
         );
         self.index += 1;
         let command = Command {
-            at: format!("2026-01-01T00:00:{:02}Z", self.index % 60),
+            at: format!("2026-01-01T00:00:{:02}Z", self.index % 60)
+                .as_str()
+                .into(),
             principal: None,
             action,
         };

@@ -15,7 +15,7 @@ fn session(n: u32) -> Session {
         is_console: true,
         parent: Some("id".into()),
         provider: None,
-        created: format!("{n:02}"),
+        created: format!("{n:02}").as_str().into(),
         expires: "2027".into(),
         subject: None,
         unverified_email: None,
@@ -56,7 +56,7 @@ async fn sessions_of_a_user_include_those_under_an_earlier_name() {
     }
     let name = "user:new".into();
     c.run(Action::EndSession { name }).await.unwrap();
-    let left = login::sessions(&mut c.conn, "").await.unwrap();
+    let left = login::sessions(&mut c.conn, &"".into()).await.unwrap();
     assert_eq!(
         left.iter().map(|one| &one.actor).collect::<Vec<_>>(),
         ["user bob", "user eve"]
@@ -89,14 +89,17 @@ async fn sessions_are_bounded_and_end_with_their_token() {
     let query = sqlx::query_as("SELECT COUNT(*), MIN(change) FROM audit");
     let log: (u32, String) = query.fetch_one(&mut c.conn).await.unwrap();
     assert_eq!(log, (2001, "delete-volume v".into()));
-    assert_eq!(login::sessions(&mut c.conn, "2026").await.unwrap().len(), 32);
+    assert_eq!(
+        login::sessions(&mut c.conn, &"2026".into()).await.unwrap().len(),
+        32
+    );
     assert_eq!(login::session(&mut c.conn, "7").await.unwrap(), None);
-    assert_eq!(login::sessions(&mut c.conn, "2028").await.unwrap(), []);
+    assert_eq!(login::sessions(&mut c.conn, &"2028".into()).await.unwrap(), []);
     c.run(Action::DeleteApiToken(DeleteApiToken {
         name: "t".into(),
         expect: None,
     }))
     .await
     .unwrap();
-    assert_eq!(login::sessions(&mut c.conn, "2026").await.unwrap(), []);
+    assert_eq!(login::sessions(&mut c.conn, &"2026".into()).await.unwrap(), []);
 }

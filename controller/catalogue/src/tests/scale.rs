@@ -53,7 +53,7 @@ async fn costs(volumes: u32) -> Vec<(String, u64)> {
             tenant: None,
         });
         let command = Command {
-            at: String::new(),
+            at: "".into(),
             principal,
             action,
         };
@@ -71,7 +71,7 @@ async fn costs(volumes: u32) -> Vec<(String, u64)> {
         VolumeFilter::AttachedPage { after, limit },
         VolumeFilter::FirstInUse(limit),
         VolumeFilter::ScrubRunning,
-        VolumeFilter::Unverified,
+        VolumeFilter::MaybeStale,
     ] {
         volume::volumes_matching(conn, filter).await.unwrap();
         record(format!("{filter:?}"));

@@ -266,7 +266,7 @@ async fn tenant_quota_applies() {
 }
 
 #[tokio::test]
-async fn nothing_runs_while_the_catalogue_is_unverified() {
+async fn nothing_runs_while_the_catalogue_is_maybe_stale() {
     let mut c = scheduled().await;
     complete(&mut c, NIGHTLY, 1).await;
     complete(&mut c, NIGHTLY, 2).await;

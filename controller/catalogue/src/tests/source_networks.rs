@@ -10,7 +10,7 @@ fn add(name: &str, networks: &[&str], expires: Option<&str>) -> Action {
         id: name.into(),
         secret: "hash".into(),
         role: Role::Viewer,
-        expires: expires.map(str::to_owned),
+        expires: expires.map(Into::into),
         ca_fingerprint: None,
         tenant: None,
         networks: networks.iter().map(|one| (*one).to_owned()).collect(),
@@ -18,7 +18,8 @@ fn add(name: &str, networks: &[&str], expires: Option<&str>) -> Action {
 }
 
 async fn token_for(c: &mut Catalogue, address: &str) -> Option<String> {
-    let found = source_network::token_for(&mut c.conn, address.parse().unwrap(), "2027-01-01T00:00:00Z");
+    let now = "2027-01-01T00:00:00Z".into();
+    let found = source_network::token_for(&mut c.conn, address.parse().unwrap(), &now);
     found.await.unwrap().map(|token| token.name)
 }
 

@@ -39,7 +39,9 @@ async fn catalogue() -> Catalogue {
 
 async fn expired(c: &mut Catalogue, now: &str) -> Vec<volume::Volume> {
     let clock = volume::trash_clock(&mut c.conn).await.unwrap().unwrap();
-    volume::expired_trash(&mut c.conn, now, clock).await.unwrap()
+    volume::expired_trash(&mut c.conn, &now.into(), clock)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ use stor_api::objects::WebhookDelivery;
 use stor_attach_token::Signer;
 use stor_catalogue::audit::Summary;
 use stor_catalogue::command::By;
-use stor_catalogue::{Action, Catalogue, Command, Reply, node};
+use stor_catalogue::{Action, Catalogue, Command, Reply, Time, node};
 use stor_decisions::observed::{Observations, Observed};
 use stor_decisions::policy::Policy;
 use stor_host::lock;
@@ -385,7 +385,7 @@ impl Cluster {
     }
 }
 
-/// Returns the current time in the format of events and commands: RFC 3339, UTC, with milliseconds.
-pub fn now() -> String {
-    format!("{:.3}", jiff::Timestamp::now())
+/// Returns the current time, for events and commands.
+pub fn now() -> Time {
+    jiff::Timestamp::now().into()
 }

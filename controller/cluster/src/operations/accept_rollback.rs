@@ -4,7 +4,7 @@ use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::replica::{self, AcceptRollback};
 use stor_catalogue::volume::Volume;
-use stor_catalogue::{Action, cluster};
+use stor_catalogue::{Action, Time, cluster};
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
 use stor_replication::ids::ReplicaId;
@@ -116,8 +116,8 @@ async fn require_final_loss(view: &mut ReadView, volume: &Volume) -> Result<()> 
     Ok(())
 }
 
-fn staleness(ejected_at: Option<String>) -> String {
-    let since = match ejected_at.and_then(|at| at.parse::<jiff::Timestamp>().ok()) {
+fn staleness(ejected_at: Option<Time>) -> String {
+    let since = match ejected_at.and_then(|at| at.timestamp()) {
         Some(at) => {
             let age =
                 jiff::SignedDuration::from_secs(jiff::Timestamp::now().duration_since(at).as_secs().max(0));

@@ -224,8 +224,8 @@ async fn wait_ready(ctx: &Context, name: &str) -> Result<()> {
     loop {
         applied.borrow_and_update();
         let row = require_volume(&mut ctx.read_view().await?, name).await?;
-        // The creation of an unverified volume does not continue, so do not wait for it.
-        if row.phase != VolumePhase::Creating || row.unverified {
+        // The creation of a possibly stale volume does not continue, so do not wait for it.
+        if row.phase != VolumePhase::Creating || row.maybe_stale {
             return Ok(());
         }
         if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {

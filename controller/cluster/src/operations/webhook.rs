@@ -134,7 +134,7 @@ pub fn deliver<'a>(
 ) -> BoxFuture<'a, WebhookDelivery> {
     Box::pin(async move {
         let mut delivery = WebhookDelivery::default();
-        delivery.time = now();
+        delivery.time = now().to_string();
         (delivery.delivered, delivery.result) =
             post(spec, message).await.unwrap_or_else(|reason| (false, reason));
         let mut deliveries = cluster.webhook_deliveries();

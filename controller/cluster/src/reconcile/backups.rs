@@ -389,7 +389,7 @@ async fn restore_obstacle(
     };
     let Some(volume) = volume::volume(conn, VolumeId(*target))
         .await?
-        .filter(|volume| !volume.unverified)
+        .filter(|volume| !volume.maybe_stale)
     else {
         return Ok(None);
     };

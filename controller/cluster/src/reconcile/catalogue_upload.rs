@@ -73,7 +73,7 @@ async fn upload(
         .map_err(|error| error.to_string())?;
     description.size_bytes = source.size().map_err(|error| error.to_string())?;
     // Each attempt has other contents, so it must not resume from the checkpoint of an earlier one.
-    (description.snapshot_id, description.created) = (Uuid::now_v7(), now());
+    (description.snapshot_id, description.created) = (Uuid::now_v7(), now().to_string());
     let progress = Arc::new(Progress::default());
     let record = match repository.backup(&description, Arc::new(source), &progress).await {
         // An earlier leader may have completed this run's backup.

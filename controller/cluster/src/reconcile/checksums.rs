@@ -41,7 +41,7 @@ impl Recorder {
         let mut actions = pool_errors(conn, observed).await?;
         for volume in volumes
             .iter()
-            .filter(|one| one.phase == VolumePhase::Available && !one.unverified)
+            .filter(|one| one.phase == VolumePhase::Available && !one.maybe_stale)
         {
             actions.extend(conversion(volume, observed));
             actions.extend(lost_sectors(volume, observed));

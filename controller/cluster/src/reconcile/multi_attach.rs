@@ -16,7 +16,7 @@ use crate::mutations::Mutation;
 pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime: Duration) -> Vec<Action> {
     let verified = volumes
         .iter()
-        .filter(|volume| !volume.unverified && volume.phase == VolumePhase::Available);
+        .filter(|volume| !volume.maybe_stale && volume.phase == VolumePhase::Available);
     let mut actions = Vec::new();
     for volume in verified {
         let change = |node: &str, attachment: &Attachment, change| {
@@ -167,7 +167,7 @@ mod tests {
         volume.row.owner = Some("s2".into());
         assert_eq!(promoted(&volume, &all), None);
         volume.row.owner = None;
-        volume.unverified = true;
+        volume.maybe_stale = true;
         assert_eq!(promoted(&volume, &all), None);
     }
 

@@ -54,7 +54,7 @@ async fn due(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
 
 fn expiry(node: &Node, limit: Option<Duration>, now: jiff::Timestamp) -> Option<Action> {
     let since = node.offline_since.as_ref().filter(|_| node.can_expire())?;
-    let offline = Duration::try_from(now.duration_since(since.parse().ok()?)).ok()?;
+    let offline = Duration::try_from(now.duration_since(since.timestamp()?)).ok()?;
     (offline >= limit?).then(|| {
         Action::ExpireNode(ExpireNode {
             name: node.name.clone(),

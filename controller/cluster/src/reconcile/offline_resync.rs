@@ -344,7 +344,7 @@ fn has_removable_replica(volume: &Volume, observed: &Observations) -> bool {
 
 /// Whether an engine may be started: the volume is available, and its row is not older than its data.
 fn is_row_current(volume: &Volume, observed: &Observations) -> bool {
-    volume.phase == VolumePhase::Available && !volume.unverified && observed.ahead_of(&volume.row).is_none()
+    volume.phase == VolumePhase::Available && !volume.maybe_stale && observed.ahead_of(&volume.row).is_none()
 }
 
 /// Whether only a maintenance engine can fence the engine of a force-detached node.

@@ -17,7 +17,7 @@ use stor_replication::volume_row::{Change, EjectReason, SyncState, decide};
 /// are removed once the remaining replicas are online. Otherwise the offline resync starts an engine for
 /// that.
 pub(super) fn pending_removals(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
-    let ready = |volume: &Volume| volume.row.owner.is_none() && volume.row.clean && !volume.unverified;
+    let ready = |volume: &Volume| volume.row.owner.is_none() && volume.row.clean && !volume.maybe_stale;
     let action_for = |volume: &Volume| {
         let replicas = volume.row.replicas.iter();
         let mut leaving = replicas.filter(|(id, member)| member.pending_removal && may_remove(volume, **id));
@@ -84,7 +84,7 @@ pub(super) fn replaced(volumes: &[Volume], observed: &Observations) -> Vec<Actio
         };
         removable.map(leave).collect::<Vec<_>>()
     };
-    let verified = volumes.iter().filter(|volume| !volume.unverified);
+    let verified = volumes.iter().filter(|volume| !volume.maybe_stale);
     verified.flat_map(due).collect()
 }
 
@@ -128,7 +128,7 @@ pub(super) fn growing(volumes: &[Volume], observed: &Observations) -> Vec<Action
     let action_for = |volume: &Volume| {
         let size = volume
             .grow_to
-            .filter(|size| !volume.unverified && grown(volume, *size))?;
+            .filter(|size| !volume.maybe_stale && grown(volume, *size))?;
         Some(Action::GrowVolume(GrowVolume {
             volume: volume.row.volume,
             size,
@@ -159,7 +159,7 @@ pub(super) fn deferred_deletions(volumes: &[Volume]) -> Vec<Action> {
     };
     volumes
         .iter()
-        .filter(|volume| !volume.unverified)
+        .filter(|volume| !volume.maybe_stale)
         .map(action_for)
         .collect()
 }

@@ -194,7 +194,7 @@ impl Switchovers {
 }
 
 fn takes_part(volume: &Volume) -> bool {
-    volume.phase == VolumePhase::Available && !volume.unverified && drbd_device::name(volume).is_some()
+    volume.phase == VolumePhase::Available && !volume.maybe_stale && drbd_device::name(volume).is_some()
 }
 
 /// The primary, if it is not detaching, and its device was idle in its last report or its engine is gone.

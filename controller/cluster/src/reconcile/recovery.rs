@@ -28,10 +28,10 @@ pub(super) fn revoked(known: &RevokedKeys, observed: &Observations) -> Option<Ac
     })
 }
 
-/// Returns the next recovery command. `unverified` holds all unverified rows, and `known` the ids of all
+/// Returns the next recovery command. `maybe_stale` holds all possibly stale rows, and `known` the ids of all
 /// volumes in the catalogue.
 pub(super) fn decide(
-    unverified: &[Volume],
+    maybe_stale: &[Volume],
     known: &BTreeSet<stor_replication::ids::VolumeId>,
     nodes: &[Node],
     timeline: &Timeline,
@@ -39,7 +39,7 @@ pub(super) fn decide(
 ) -> Vec<Action> {
     let id = timeline.id.to_string();
     let findings = Findings::of(nodes, observed, &id);
-    let verified: Vec<_> = unverified
+    let verified: Vec<_> = maybe_stale
         .iter()
         .filter(|volume| volume.phase != VolumePhase::Deleting)
         .filter(|volume| recovery_status(volume, &findings) == RecoveryStatus::Verified)
@@ -62,7 +62,7 @@ pub(super) fn decide(
             engines.any(|volume| !known.contains(volume))
         });
     let complete = timeline.in_recovery
-        && unverified.is_empty()
+        && maybe_stale.is_empty()
         && findings.unreported.is_empty()
         && findings.unknown(known).is_empty()
         && all_reported

@@ -14,7 +14,7 @@ use stor_catalogue::checksums::ChecksumPhase;
 use stor_catalogue::class::{self, Class};
 use stor_catalogue::scrub::{EndScrub, Scrub, StartScrub};
 use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
-use stor_catalogue::{Action, node};
+use stor_catalogue::{Action, Time, node};
 use stor_decisions::observed::Observations;
 use stor_decisions::policy::Policy;
 use stor_replication::volume_row::SyncState;
@@ -82,7 +82,7 @@ pub(crate) async fn reconcile(
         .filter(|volume| can_scrub(volume, observed))
         .flat_map(nodes);
     let excluded: Vec<&str> = offline.chain(busy).collect();
-    let due = volume::scrub_candidates(conn, &now.to_string(), policy.scrub_days, &excluded).await?;
+    let due = volume::scrub_candidates(conn, &now.into(), policy.scrub_days, &excluded).await?;
     let mut actions = decide(&volumes, &classes, observed, policy, now);
     for ids in due.chunks(BATCH_SIZE) {
         if actions.len() >= MAX_SCRUBS_PER_PASS {
@@ -155,9 +155,8 @@ fn overdue(volume: &Volume, now: Timestamp) -> Option<Action> {
     })
 }
 
-fn since(time: &str, now: Timestamp) -> Option<Duration> {
-    let time: Timestamp = time.parse().ok()?;
-    Duration::try_from(now.duration_since(time)).ok()
+fn since(time: &Time, now: Timestamp) -> Option<Duration> {
+    Duration::try_from(now.duration_since(time.timestamp()?)).ok()
 }
 
 /// Whether the volume has checksums or several replicas, and all replicas are online and in sync.
@@ -169,7 +168,7 @@ fn can_scrub(volume: &Volume, observed: &Observations) -> bool {
         .values()
         .all(|member| member.state == SyncState::InSync && is_online(&member.node));
     let is_verifiable = volume.row.replicas.len() > 1 || volume.checksums == Some(ChecksumPhase::On);
-    volume.phase == VolumePhase::Available && !volume.unverified && is_verifiable && in_sync
+    volume.phase == VolumePhase::Available && !volume.maybe_stale && is_verifiable && in_sync
 }
 
 /// If a scrub is due, returns when the last one started, or else when the volume was created.
@@ -185,11 +184,7 @@ fn due_since(
     let scrub = volume.scrub.as_ref();
     // A cancelled or aborted scrub also restarts the interval.
     let last = [Some(&volume.created), scrub.map(|scrub| &scrub.started)];
-    let last: Timestamp = last
-        .into_iter()
-        .flatten()
-        .filter_map(|at| at.parse().ok())
-        .max()?;
+    let last = last.into_iter().flatten().filter_map(Time::timestamp).max()?;
     let age = Duration::try_from(now.duration_since(last)).ok()?;
     (days > 0 && age >= Duration::from_hours(24 * u64::from(days))).then_some(last)
 }

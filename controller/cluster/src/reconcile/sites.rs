@@ -271,7 +271,7 @@ fn record_risk(local: &Local, remote: &str, risk: Option<&String>) -> Vec<Action
     let mirrors = local
         .mirrors
         .iter()
-        .filter(|(one, volume)| one.remote == remote && !volume.unverified);
+        .filter(|(one, volume)| one.remote == remote && !volume.maybe_stale);
     let steps = mirrors.filter_map(|(mirror, _)| {
         let findings = RemoteFindings {
             promotion_risk: risk.filter(|_| mirror.is_standby()).cloned(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_catalogue::target::{self, AdvanceTarget, TargetStep};
-use stor_catalogue::{Action, class, node};
+use stor_catalogue::{Action, Time, class, node};
 use stor_decisions::observed::LastGateways;
 use stor_decisions::target::{Decision, Facts, Failover};
 
@@ -19,7 +19,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Targets {
     /// By name and creation time.
-    failovers: BTreeMap<(String, String), Failover>,
+    failovers: BTreeMap<(String, Time), Failover>,
     is_busy: bool,
 }
 

@@ -109,9 +109,9 @@ async fn actions(
     let snapshotted: BTreeSet<String> = snapshotted.map(|one| one.volume.to_string()).collect();
     let snapshotted = volume::volumes(view.rows(), &Vec::from_iter(snapshotted)).await?;
     let mut resyncing = unfinished.maintenance;
-    // No decision may be based on an unverified row.
-    detaching.retain(|volume| !volume.unverified);
-    resyncing.retain(|volume| !volume.unverified);
+    // No decision may be based on a possibly stale row.
+    detaching.retain(|volume| !volume.maybe_stale);
+    resyncing.retain(|volume| !volume.maybe_stale);
     let observed = view.observations.clone();
     let mut actions = node_reports::replicas(&moving, &observed);
     actions.extend(node_reports::pools(&unready, &observed));
@@ -194,7 +194,7 @@ async fn recovery_actions(
     let Some(timeline) = stor_catalogue::recovery::timeline(view.rows()).await? else {
         return Ok(Vec::new());
     };
-    let unverified = volume::volumes_matching(view.rows(), VolumeFilter::Unverified).await?;
+    let maybe_stale = volume::volumes_matching(view.rows(), VolumeFilter::MaybeStale).await?;
     let known = volume::volume_ids(view.rows()).await?;
     if timeline.in_recovery {
         let revoked = ca::revoked(view.rows()).await?;
@@ -203,5 +203,5 @@ async fn recovery_actions(
             return Ok(vec![action]);
         }
     }
-    Ok(recovery::decide(&unverified, &known, nodes, &timeline, observed))
+    Ok(recovery::decide(&maybe_stale, &known, nodes, &timeline, observed))
 }

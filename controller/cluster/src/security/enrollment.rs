@@ -130,7 +130,7 @@ async fn enrollment_status(
         key: key.0.clone(),
     });
     // A dry run has no timestamp, and does not check the expiry.
-    let expires = token.and_then(|token| token.expires.parse::<jiff::Timestamp>().ok());
+    let expires = token.and_then(|token| token.expires.timestamp());
     let token_error = match (view.check(&join).await?, expires) {
         (Err(rejected), _) => format!("the cluster rejects the join token: {rejected}"),
         (Ok(_), Some(at)) if at < jiff::Timestamp::now() => format!("the join token expired at {at}"),

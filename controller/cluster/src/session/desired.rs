@@ -341,16 +341,17 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 lineage: volume.row.lineage.to_string(),
                 // After a catalogue restore, a replica recorded as being created may since have been created,
                 // used and deleted.
-                create: location.phase == ReplicaPhase::Creating && !volume.unverified,
+                create: location.phase == ReplicaPhase::Creating && !volume.maybe_stale,
                 in_sync: location.phase == ReplicaPhase::Creating
-                    && !volume.unverified
+                    && !volume.maybe_stale
                     && member.state == SyncState::InSync,
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
                 awaits_data: false,
-                // An unverified row may be older than a change of the setting, or than a rekey.
-                checksums: (volume.checksums.is_some() && !volume.unverified).then(|| volume.has_checksums()),
-                format: (!volume.unverified).then(|| proto::DataFormat {
+                // A possibly stale row may be older than a change of the setting, or than a rekey.
+                checksums: (volume.checksums.is_some() && !volume.maybe_stale)
+                    .then(|| volume.has_checksums()),
+                format: (!volume.maybe_stale).then(|| proto::DataFormat {
                     sector_size: volume.format.sector_bytes(),
                     wrapped_key: volume.format.wrapped_key.clone().unwrap_or_default(),
                 }),
@@ -413,7 +414,7 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
         },
         transport: attachment.transport.clone(),
         read_only: attachment.read_only,
-        stop: attachment.detaching && !volume.unverified,
+        stop: attachment.detaching && !volume.maybe_stale,
         snapshot_id: String::new(),
         change: None,
         snapshot_hold: false,

@@ -65,8 +65,8 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONTROLLERS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A session without any message for this long is dead: its satellite has stopped or hangs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Set in the id of a [`FindChanges`] that is a liveness probe. Satellites of every release respond to that
-/// message.
+/// Set in the id of a [`FindChangedBlocks`] that is a liveness probe. Satellites of every release respond to
+/// that message.
 const PROBE_FLAG: u64 = 1 << 63;
 
 /// The gRPC session service. [`SizeLimitedService`] wraps it.

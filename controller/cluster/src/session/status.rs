@@ -51,7 +51,7 @@ impl StatusReceiver {
         let report = Arc::new(NodeReport {
             features: self.features,
             software: Arc::clone(&self.software),
-            ..NodeReport::new(status, Instant::now(), now())
+            ..NodeReport::new(status, Instant::now(), now().to_string())
         });
         self.last = Some((Arc::clone(&report), 0));
         report
@@ -68,7 +68,7 @@ impl StatusReceiver {
         };
         let grows = delta.replicas.len() + delta.engines.len() + delta.snapshots.len() > 0;
         *sequence = delta.sequence;
-        *report = Arc::new(report.after(delta, Instant::now(), now()));
+        *report = Arc::new(report.after(delta, Instant::now(), now().to_string()));
         if grows && report.replicas.len() + report.engines.len() + report.copies.len() > MAX_ENTRIES {
             return Err(Status::resource_exhausted(format!(
                 "the status has more than {MAX_ENTRIES} entries"

@@ -195,7 +195,7 @@ async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>,
 async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::Kind, RequestError> {
     let mut view = cluster.session_read_view().await?;
     Ok(match volume::volume(view.rows(), id).await? {
-        Some(volume) if volume.unverified => {
+        Some(volume) if volume.maybe_stale => {
             let message = format!(
                 "the catalogue may be older than the data of volume {}",
                 volume.name

@@ -57,7 +57,7 @@ impl World {
     async fn apply(&mut self, action: Action) {
         self.c.index += 1;
         let command = Command {
-            at: String::new(),
+            at: "".into(),
             principal: None,
             action,
         };

@@ -96,7 +96,7 @@ pub fn decide(all: &All<'_>, setting: Setting<'_>) -> Vec<AdvanceMirrors> {
 
 impl Facts<'_> {
     fn is_usable(&self) -> bool {
-        !self.volume.unverified
+        !self.volume.maybe_stale
             && self.volume.phase == VolumePhase::Available
             && !self.volume.deletion_deferred
     }

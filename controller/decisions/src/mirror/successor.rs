@@ -14,7 +14,7 @@ const MAX_REASON_CHARS: usize = 200;
 /// This cluster's standbys in a remote, each with the reason why it could not take over.
 pub fn standbys(mirrors: &[(Mirror, Volume)], remote: &str) -> BTreeMap<Uuid, Option<String>> {
     let entry = |(mirror, volume): &(Mirror, Volume)| {
-        let is_stopped = volume.unverified || mirror.lineage.is_aside && mirror.lineage.marker.is_none();
+        let is_stopped = volume.maybe_stale || mirror.lineage.is_aside && mirror.lineage.marker.is_none();
         let reason = (mirror.findings.conflict.as_deref())
             .or(mirror.error.as_deref())
             .or(is_stopped.then_some("its catalogue was restored"));

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stor_catalogue::Action;
 use stor_catalogue::class::StoredClassSpec;
 use stor_catalogue::node::{EvacuationMode, Node, NodeKind};
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaPhase};
 use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::{Action, Time};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MAX_REPLICAS, ReplicaEntry, SyncState};
 
@@ -42,9 +42,8 @@ pub fn nodes(
     let offline = counted().filter(|node| !observed.online(&node.name)).count();
     let automatic = settled && policy.may_replace(offline, counted().count());
     let evacuated = |node: &Node| {
-        let overdue = automatic
-            && !observed.online(&node.name)
-            && is_overdue(node.offline_since.as_deref(), policy, now);
+        let overdue =
+            automatic && !observed.online(&node.name) && is_overdue(node.offline_since.as_ref(), policy, now);
         let lost = match node.evacuation {
             Some(EvacuationMode::Lost) => true,
             Some(EvacuationMode::Drain) => overdue,
@@ -66,7 +65,7 @@ pub fn upcoming(
 ) -> Vec<(String, jiff::Timestamp)> {
     let start = |one: EvacuatedNode| {
         let row = rows.iter().find(|row| row.name == one.node)?;
-        let since: jiff::Timestamp = row.offline_since.as_deref()?.parse().ok()?;
+        let since = row.offline_since.as_ref()?.timestamp()?;
         let at = since.checked_add(policy.replace_after?).ok()?;
         (row.evacuation.is_none() && at > now).then_some((one.node, at))
     };
@@ -75,8 +74,8 @@ pub fn upcoming(
 }
 
 /// Whether a node or pool has been unavailable for longer than the policy allows.
-pub(super) fn is_overdue(since: Option<&str>, policy: Policy, now: jiff::Timestamp) -> bool {
-    let since = since.and_then(|at| at.parse().ok());
+pub(super) fn is_overdue(since: Option<&Time>, policy: Policy, now: jiff::Timestamp) -> bool {
+    let since = since.and_then(Time::timestamp);
     let (Some(since), Some(limit)) = (since, policy.replace_after) else {
         return false;
     };
@@ -230,7 +229,7 @@ fn choose_action(
         .get(&replica)
         .is_some_and(|location| location.phase == ReplicaPhase::Creating);
     let awaited = creating && member_is(&replica, |member| member.state == SyncState::InSync);
-    if lost && awaited && volume.phase == VolumePhase::Creating && !volume.rolling_back && !volume.unverified
+    if lost && awaited && volume.phase == VolumePhase::Creating && !volume.rolling_back && !volume.maybe_stale
     {
         return EvacuationAction::Blocked(
             "the volume is waiting for this replica to be created and was never used: delete the volume \
@@ -238,7 +237,7 @@ fn choose_action(
                 .into(),
         );
     }
-    if volume.phase != VolumePhase::Available || volume.unverified {
+    if volume.phase != VolumePhase::Available || volume.maybe_stale {
         return EvacuationAction::Blocked(
             "the volume is being created, is being deleted, or is locked".into(),
         );

@@ -67,7 +67,7 @@ impl Failures {
         }
         self.due = pools
             .iter()
-            .filter(|pool| is_overdue(pool.failed_since.as_deref(), policy, now))
+            .filter(|pool| is_overdue(pool.failed_since.as_ref(), policy, now))
             .map(|pool| (pool.node.clone(), pool.name.clone()))
             .filter(|pool| self.failed.contains(pool) && occupied.contains(pool))
             .collect();

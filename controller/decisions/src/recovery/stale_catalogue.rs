@@ -1,6 +1,6 @@
 //! Detection of a stale catalogue, which is older than the data on the nodes.
 //!
-//! After a restore from a backup, every row is unverified. [`Findings`] collects the node reports for all
+//! After a restore from a backup, every row is possibly stale. [`Findings`] collects the node reports for all
 //! volumes, including those unknown to the catalogue. [`recovery_status`] compares a row with these findings,
 //! and [`super::adoption`] computes the corrected row. All are pure functions of rows and observations.
 //!
@@ -229,7 +229,7 @@ pub fn stale_reason(volume: &Volume, observed: &Observations) -> Option<String> 
             row.view
         ));
     }
-    if !volume.unverified {
+    if !volume.maybe_stale {
         return None;
     }
     let missing: Vec<&str> = row

@@ -6,6 +6,7 @@ mod retention;
 mod zone;
 
 use jiff::{SignedDuration, Timestamp};
+use stor_catalogue::Time;
 pub use stor_catalogue::schedule::MAX_NAME;
 use stor_catalogue::schedule::{RewindSchedule, Schedule, ScheduleRun};
 use stor_input::duration::age;
@@ -19,10 +20,10 @@ const MAX_WAIT_FOR_REQUESTED_RUN: SignedDuration = SignedDuration::from_mins(4);
 
 /// The time after which the next run is planned.
 fn planned_since(schedule: &Schedule) -> Option<Timestamp> {
-    let replanned = schedule.replanned.as_ref().and_then(|time| time.parse().ok());
+    let replanned = schedule.replanned.as_ref().and_then(Time::timestamp);
     match &schedule.run {
         Some(run) => Timestamp::from_second(run.planned).ok().max(replanned),
-        None => replanned.or_else(|| schedule.created.parse().ok()),
+        None => replanned.or_else(|| schedule.created.timestamp()),
     }
 }
 
@@ -172,7 +173,7 @@ pub(crate) mod tests {
         let future = due_run(&schedule, at("2026-03-03T02:00")).unwrap();
         schedule.run = Some(future.clone());
         assert!(rewind(&schedule, now).is_some());
-        (schedule.run, schedule.replanned) = (None, Some(now.to_string()));
+        (schedule.run, schedule.replanned) = (None, Some(now.into()));
         (schedule.rewinds, schedule.rewound_from) = (1, future.planned);
         let name = |time| due_run(&schedule, at(time)).unwrap().snapshot_name;
         assert_eq!(name("2026-03-03T02:00"), "nightly-r1-20260303-0200");

@@ -16,7 +16,7 @@ pub fn remote(row: &remote::Remote, tenant: Option<&str>) -> Remote {
     remote.name.clone_from(&row.spec.name);
     remote.encrypted = settings.passphrase.is_some();
     remote.max_bytes_per_second = row.spec.max_bytes_per_second;
-    remote.created.clone_from(&row.created);
+    remote.created = row.created.to_string();
     remote.revision = row.revision;
     if let Some(tenant) = tenant {
         remote.tenants = vec![tenant.to_owned()];
@@ -76,7 +76,7 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         }
         Task::Backup(_) | Task::Verify(_) | Task::Delete(_) => {}
     }
-    (job.remote, job.created) = (row.remote, row.created);
+    (job.remote, job.created) = (row.remote, row.created.to_string());
     (job.volume, job.name, job.tenant) = (row.backup.volume, row.backup.name, row.backup.tenant);
     job.nodes.extend(row.node.clone());
     if let Some(result) = row.result {
@@ -87,7 +87,7 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         (job.read_bytes, job.uploaded_bytes) = (result.read_bytes, result.uploaded_bytes);
         job.downloaded_bytes = result.downloaded_bytes.unwrap_or(0);
         job.unverified = result.unverified;
-        (job.reason, job.finished) = (result.error, Some(result.finished));
+        (job.reason, job.finished) = (result.error, Some(result.finished.to_string()));
     } else {
         let is_current =
             |node: &String| job.target.is_some() && !job.in_place || row.node.as_ref() == Some(node);

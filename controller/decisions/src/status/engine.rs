@@ -118,6 +118,7 @@ pub fn rollout(row: &Rollout, changes: &[EngineChange]) -> EngineRollout {
         .map(issue)
         .collect();
     rollout.soak_seconds = row.settings.soak_seconds;
-    (rollout.started, rollout.ended) = (Some(row.started.clone()), row.ended.clone());
+    rollout.started = Some(row.started.to_string());
+    rollout.ended = row.ended.as_ref().map(ToString::to_string);
     rollout
 }

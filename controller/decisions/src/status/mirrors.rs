@@ -34,7 +34,7 @@ pub fn mirror(
         (volume.name.clone(), row.remote.clone(), row.source.clone());
     (mirror.volume_id, mirror.tenant) = (row.volume.to_string(), volume.spec.tenant.clone());
     (mirror.size_bytes, mirror.encrypted) = (volume.row.size, volume.format.wrapped_key.is_some());
-    (mirror.properties, mirror.created) = (volume.properties.clone(), row.created.clone());
+    (mirror.properties, mirror.created) = (volume.properties.clone(), row.created.to_string());
     mirror.state = match row.lineage.marker {
         Some(Marker::Demoted { .. }) => MirrorState::Demoting,
         Some(Marker::Abandoned) => MirrorState::Rejoining,
@@ -105,7 +105,7 @@ pub fn mirror_group(
     let mut group = MirrorGroup::default();
     (group.name, group.id) = (row.membership.name.clone(), row.membership.id.to_string());
     (group.remote, group.primary_cluster) = (row.remote.clone(), row.primary.to_string());
-    (group.creates_standbys, group.created) = (row.template.is_some(), row.created.clone());
+    (group.creates_standbys, group.created) = (row.template.is_some(), row.created.to_string());
     group.members = members.iter().map(member).collect();
     group.differences = differences.iter().map(ToString::to_string).collect();
     group
@@ -119,11 +119,10 @@ fn is_in_future(mirror: &Mirror, now: Timestamp) -> bool {
 
 /// The time from which a standby is behind.
 fn deadline(row: &row::Mirror) -> Option<Timestamp> {
-    let applied = row
-        .applied
-        .as_ref()
-        .map(|point| &point.record.description.created);
-    let since: Timestamp = applied.unwrap_or(&row.created).parse().ok()?;
+    let since = match &row.applied {
+        Some(point) => point.record.description.created.parse().ok()?,
+        None => row.created.timestamp()?,
+    };
     match (row.max_age, &row.findings.schedule) {
         (Some(seconds), _) => since.checked_add(SignedDuration::from_secs(seconds.try_into().ok()?)),
         (None, Some((_, spec))) => {

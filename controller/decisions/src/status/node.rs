@@ -215,7 +215,7 @@ pub fn orphans(observed: &Observations, node: Option<&str>) -> Vec<Orphan> {
 pub fn event(row: &event::Event) -> Event {
     Event {
         seq: row.seq,
-        time: row.time.clone(),
+        time: row.time.to_string(),
         severity: match row.severity.as_str() {
             "info" => Severity::Info,
             "warning" => Severity::Warning,

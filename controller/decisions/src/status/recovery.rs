@@ -1,6 +1,7 @@
 //! Health checks for a restored or stale catalogue.
 
 use stor_api::objects::{Check, Severity};
+use stor_catalogue::Time;
 use stor_catalogue::volume::VolumePhase;
 
 use super::check::check;
@@ -14,13 +15,13 @@ const MAX_LISTED: usize = 100;
 /// Checks for locked volumes, unknown replicas, and nodes that have not reported since the restore.
 pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
     let restored = inputs.timeline.as_ref().filter(|timeline| timeline.in_recovery);
-    let has_unverified = inputs.rows.iter().any(|row| row.unverified);
+    let has_maybe_stale = inputs.rows.iter().any(|row| row.maybe_stale);
     let id = inputs
         .timeline
         .as_ref()
         .map(|timeline| timeline.id.to_string())
         .unwrap_or_default();
-    let findings = if restored.is_some() || has_unverified {
+    let findings = if restored.is_some() || has_maybe_stale {
         Findings::of(inputs.node_rows, inputs.observed, &id)
     } else {
         Findings::default()
@@ -32,7 +33,7 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
         .filter(|row| row.phase != VolumePhase::Deleting)
     {
         let found =
-            if row.unverified {
+            if row.maybe_stale {
                 match recovery::recovery_status(row, &findings) {
                 // The volume is about to be unlocked.
                 RecoveryStatus::Verified => continue,
@@ -81,7 +82,7 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
             Severity::Warning,
             format!(
                 "the catalogue was restored from a backup at {} and may still lack later changes{unreported}",
-                timeline.restored.as_deref().unwrap_or("?")
+                timeline.restored.as_ref().map_or("?", Time::as_str)
             ),
             "cluster".to_owned(),
             "bring every node back online and resolve the volumes listed here; this warning then clears \

@@ -54,7 +54,7 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
     } else {
         ScheduleState::Ready
     };
-    schedule.created.clone_from(&row.created);
+    schedule.created = row.created.to_string();
     schedule.revision = row.revision;
     schedule
 }

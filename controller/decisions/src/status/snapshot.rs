@@ -82,7 +82,7 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
             SnapshotPhase::Deleting => SnapshotState::Deleting,
         },
         reason,
-        created: one.created.clone(),
+        created: one.created.to_string(),
         group: one.group.to_string(),
         copies,
         wanted_copies: wanted as u64,

@@ -26,7 +26,7 @@ pub fn target(facts: &Facts<'_>) -> Target {
         .map(|node| node.name.clone())
         .collect();
     target.sector_size = facts.volume.format.sector_bytes();
-    (target.created, target.revision) = (row.created.clone(), row.revision);
+    (target.created, target.revision) = (row.created.to_string(), row.revision);
     let (condition, reason) = facts.condition();
     let is_unlisted = facts
         .nodes

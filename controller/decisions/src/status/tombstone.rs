@@ -37,6 +37,6 @@ pub fn tombstone(row: &replica::Tombstone, observed: &Observations) -> Tombstone
         allocated_bytes: row.allocated.or(last_report.map(|report| report.allocated_bytes)),
         state,
         reason,
-        deleted: row.deleted.clone(),
+        deleted: row.deleted.to_string(),
     }
 }

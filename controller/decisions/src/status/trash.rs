@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use stor_api::objects::DeletedVolume;
 use stor_api::size;
 use stor_catalogue::volume::{Trash, Volume};
 
 pub(super) fn deleted(trash: &Trash) -> DeletedVolume {
     let expires = || {
-        let since: Timestamp = trash.since.as_ref()?.time.parse().ok()?;
+        let since = trash.since.as_ref()?.time.timestamp()?;
         since.checked_add(Duration::from_secs(trash.keep_seconds?)).ok()
     };
     let mut deleted = DeletedVolume::default();
     deleted.expires = expires().map(|time| format!("{time:.3}"));
-    (deleted.name, deleted.time) = (trash.name.clone(), trash.deleted.clone());
+    (deleted.name, deleted.time) = (trash.name.clone(), trash.deleted.to_string());
     deleted
 }
 

@@ -68,7 +68,7 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
     let (state, mut reason) = volume_health(row, &replicas, observed);
     let attachments = user_attachments(row, observed);
     // A volume can look healthy while its attach is blocked, so add the attachment's reason. A failed or
-    // unverified volume already has its own reason, which the attachment would only repeat.
+    // possibly stale volume already has its own reason, which the attachment would only repeat.
     if let Some(attachment) = attachments.first()
         && attachment.state == AttachmentState::Attaching
         && !attachment.reason.is_empty()
@@ -99,7 +99,7 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         replicas,
         attachments,
         scrub: row.scrub.as_ref().map(|stored| scrub(row, stored, observed)),
-        created: row.created.clone(),
+        created: row.created.to_string(),
         revision: row.row.revision,
     }
 }
@@ -144,9 +144,9 @@ fn scrub(row: &volume::Volume, stored: &row_scrub::Scrub, observed: &Observation
         chosen: stored.resolved_without_quorum,
         mended: stored.repaired,
         remaining: stored.remaining,
-        begun: stored.started.clone(),
-        ended: stored.ended.clone(),
-        last_complete: stored.completed.clone(),
+        begun: stored.started.to_string(),
+        ended: stored.ended.as_ref().map(ToString::to_string),
+        last_complete: stored.completed.as_ref().map(ToString::to_string),
         unacknowledged: stored.open,
     }
 }
@@ -311,7 +311,7 @@ fn replica_health(
         nodes.join("; ")
     };
     match row.phase {
-        VolumePhase::Creating if row.unverified => {}
+        VolumePhase::Creating if row.maybe_stale => {}
         VolumePhase::Creating if row.is_importing() => {
             let reason = blocking_reason(replicas, observed);
             let separator = if reason.is_empty() { "" } else { "; " };
@@ -326,7 +326,7 @@ fn replica_health(
         VolumePhase::Deleting => {
             return (VolumeState::Deleting, blocking_reason(replicas, observed));
         }
-        VolumePhase::Available if row.deletion_deferred && !row.unverified => {
+        VolumePhase::Available if row.deletion_deferred && !row.maybe_stale => {
             let reason = match row.trash.as_deref().filter(|_| row.is_hidden()) {
                 Some(trash) => super::trash::reason(trash),
                 None => "the volume is deleted with its last snapshot".to_owned(),
@@ -336,7 +336,7 @@ fn replica_health(
         VolumePhase::Available => {}
     }
     let stale_catalogue = recovery::stale_reason(row, observed);
-    if let Some(reason) = stale_catalogue.clone().filter(|_| row.unverified) {
+    if let Some(reason) = stale_catalogue.clone().filter(|_| row.maybe_stale) {
         return (VolumeState::CatalogueBehind, reason);
     }
     if let Some(engine) = engine(row, observed) {

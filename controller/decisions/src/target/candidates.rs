@@ -143,7 +143,7 @@ impl<'a> Facts<'a> {
     pub fn outage(&self) -> Option<String> {
         let (volume, observed) = (self.volume, self.observed);
         let row = &volume.row;
-        if volume.unverified || observed.ahead_of(row).is_some() {
+        if volume.maybe_stale || observed.ahead_of(row).is_some() {
             return Some("the catalogue may be older than the volume's data".into());
         }
         let is_usable = |id| {

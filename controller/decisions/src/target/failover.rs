@@ -64,7 +64,7 @@ impl Failover {
         use TargetPhase::{Creating, Deleting, Published};
 
         let earlier = self.trouble.take();
-        if facts.volume.unverified {
+        if facts.volume.maybe_stale {
             return None;
         }
         self.failures

@@ -109,7 +109,7 @@ fn to_api(kind: AnnotationKind, row: annotation::Annotation) -> Result<RawAnnota
         value: RawValue::from_string(row.value).map_err(|error| sqlx::Error::Decode(error.into()))?,
         keep: row.keep,
         tenant: row.tenant,
-        created: row.created,
+        created: row.created.to_string(),
         revision: row.revision,
     })
 }

@@ -8,8 +8,8 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 use stor_api::problem::Problem;
-use stor_catalogue::Action;
 use stor_catalogue::enrollment::NewToken;
+use stor_catalogue::{Action, Time};
 use stor_cluster::cluster::Context;
 use stor_pki::TokenError;
 
@@ -43,7 +43,7 @@ pub(super) async fn create(
     name::check(kind, &spec.name).map_err(Failure::invalid)?;
     let pin = ctx.cluster().credentials.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
-    let expires = format!("{:.3}", Timestamp::now() + JOIN_TOKEN_LIFETIME);
+    let expires = Time::from(Timestamp::now() + JOIN_TOKEN_LIFETIME);
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),
         secret: token.secret.hash(),
@@ -59,7 +59,7 @@ pub(super) async fn create(
             role: spec.role,
             name: spec.name.clone(),
             token: token.reveal(),
-            expires_at: expires,
+            expires_at: expires.to_string(),
         };
         Ok((StatusCode::CREATED, Json(created)).into_response())
     })

@@ -2,6 +2,7 @@
 
 use axum::http::Uri;
 use serde::{Deserialize, Deserializer};
+use stor_catalogue::Time;
 use stor_catalogue::log_filter::LogFilter;
 
 use crate::extract::query;
@@ -46,7 +47,7 @@ impl LogParams {
 /// Converts a time to the stored format, which sorts as text.
 fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     match String::deserialize(deserializer)?.parse::<jiff::Timestamp>() {
-        Ok(time) => Ok(format!("{time:.3}")),
+        Ok(time) => Ok(Time::from(time).to_string()),
         Err(_) => Err(serde::de::Error::custom(
             "expected a time such as 2026-01-31T08:00:00Z",
         )),

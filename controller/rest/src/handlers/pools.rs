@@ -66,7 +66,7 @@ fn to_api(ctx: &Context, row: &Pool, nodes: &[Node], view: &ReadView) -> PoolDet
         #[expect(clippy::disallowed_fields, reason = "the count is only shown")]
         let errors = row.errors.errors;
         (details.checksum_errors, details.checksum_repairs) = (errors, row.errors.repairs);
-        details.last_checksum_error.clone_from(&row.errors.last);
+        details.last_checksum_error = row.errors.last.as_ref().map(ToString::to_string);
     }
     details
 }

@@ -45,7 +45,7 @@ pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<NoPa
         cluster_id: id.to_string(),
         history: history.id.to_string(),
         generation: history.generation,
-        restored: history.restored,
+        restored: history.restored.as_ref().map(ToString::to_string),
         // The index is published once its rows are readable, so it is not older than the rows that were read.
         applied: *ctx.cluster().raft.applied().borrow(),
     };
@@ -66,9 +66,9 @@ async fn findings<'a>(
     Ok(Findings::of(nodes, observed, &id))
 }
 
-/// Returns true if an unverified volume has no data left that could be lost.
+/// Returns true if a possibly stale volume has no data left that could be lost.
 pub(super) async fn has_no_data(view: &mut ReadView, row: &Volume) -> Result<bool, Failure> {
-    if !row.unverified {
+    if !row.maybe_stale {
         return Ok(false);
     }
     let (observed, mut nodes) = (view.observations.clone(), Vec::new());
@@ -92,7 +92,7 @@ pub(super) async fn adopt(
     loop {
         let mut view = ctx.read_view().await?;
         let (id, row) = resolve_volume(&mut view, &name, spec.id.as_deref()).await?;
-        if let Some(row) = row.as_ref().filter(|row| !row.unverified) {
+        if let Some(row) = row.as_ref().filter(|row| !row.maybe_stale) {
             let observed = view.end();
             if let Some(older) = older_data(&ctx, row).await? {
                 return adopt_older(&ctx, &name, older, force, options.dry_run).await;

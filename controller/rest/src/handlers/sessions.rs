@@ -31,7 +31,8 @@ pub(super) fn bare_name(actor: &str) -> String {
 fn to_api(row: login::Session) -> Session {
     let mut session = Session::default();
     (session.id, session.user, session.role) = (row.id, bare_name(&row.actor), row.role.word().to_owned());
-    (session.tenant, session.created, session.expires_at) = (row.tenant, row.created, row.expires);
+    (session.created, session.expires_at) = (row.created.to_string(), row.expires.to_string());
+    session.tenant = row.tenant;
     session.kind = String::from(if row.is_console { "console" } else { "api" });
     session.unverified_email = row.unverified_email;
     session
@@ -60,10 +61,7 @@ pub(super) fn draft(
         subject: None,
         unverified_email: None,
         created: now(),
-        expires: format!(
-            "{:.3}",
-            Timestamp::now() + std::time::Duration::from_secs(seconds)
-        ),
+        expires: (Timestamp::now() + std::time::Duration::from_secs(seconds)).into(),
     };
     Ok((session, token))
 }
@@ -95,7 +93,7 @@ pub(super) async fn open(
         (session.subject, session.unverified_email) = (own.subject, own.unverified_email);
     }
     drop(view);
-    session.expires = end.into_iter().fold(session.expires, String::min);
+    session.expires = end.into_iter().fold(session.expires, Ord::min);
     session.parent = Some(parent);
     ctx.propose(Action::LogIn(Box::new(session.clone()))).await??;
     Ok(opened(session, &token).into_response())

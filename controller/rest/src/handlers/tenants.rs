@@ -36,7 +36,7 @@ fn to_api(row: tenant::Tenant) -> TenantDetails {
         volumes: row.volumes,
         snapshots: row.snapshots,
         nodes: row.nodes,
-        created: row.created,
+        created: row.created.to_string(),
         revision: row.revision,
     };
     TenantDetails::new(tenant, row.ceiling.into())
@@ -217,7 +217,7 @@ pub(super) async fn join_token(
         ca_fingerprint: Some(pin.to_string()),
         role: "node".to_owned(),
         name: String::new(),
-        expires: NEVER_EXPIRES.to_owned(),
+        expires: NEVER_EXPIRES.into(),
         tenant: Some(name.clone()),
     });
     let step = format!("create a join token for the nodes of tenant {name} and revoke the previous token");

@@ -12,7 +12,7 @@ use stor_api::objects::{Audited, NewToken, Page, Token, TokenDetails, TokenReque
 use stor_api::problem::Problem;
 use stor_catalogue::api_token::{self, ApiToken, DeleteApiToken, NewApiToken, Role};
 use stor_catalogue::source_network::Network;
-use stor_catalogue::{Action, audit};
+use stor_catalogue::{Action, Time, audit};
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
@@ -41,8 +41,8 @@ fn to_api(token: ApiToken) -> TokenDetails {
     let released = Token {
         role: role_to_api(&token.role),
         name: token.name,
-        created: token.created,
-        expires_at: token.expires,
+        created: token.created.to_string(),
+        expires_at: token.expires.as_ref().map(Time::to_string),
         tenant: token.tenant,
         revision: token.revision,
     };
@@ -97,7 +97,7 @@ pub(super) async fn create(
         None => None,
         Some(days @ 1..=MAX_LIFETIME_DAYS) => {
             let end = Timestamp::now() + SignedDuration::from_hours(24 * i64::from(days));
-            Some(format!("{end:.3}"))
+            Some(Time::from(end))
         }
         Some(days) => {
             return Err(Failure::invalid(format!(
@@ -146,7 +146,7 @@ pub(super) async fn create(
             name: spec.name.clone(),
             role: spec.role,
             token: token.reveal(),
-            expires_at: expires,
+            expires_at: expires.as_ref().map(Time::to_string),
         };
         Ok((StatusCode::CREATED, Json(created)).into_response())
     })
@@ -191,7 +191,7 @@ pub(super) async fn audit(Extension(ctx): Extension<Context>, uri: Uri) -> Handl
     .await?;
     let to_entry = |row: audit::AuditEntry| Audited {
         seq: row.seq,
-        time: row.time,
+        time: row.time.to_string(),
         who: row.who,
         origin: row.origin,
         request: row.request,

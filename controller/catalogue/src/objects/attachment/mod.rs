@@ -49,7 +49,7 @@ impl Attachment {
     }
 }
 
-/// An attachment that was forcibly ended; see [`Volume::fenced`].
+/// An attachment that was forcibly ended; see [`crate::volume::Volume::fenced`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FencedAttachment {
     /// The attachment before it was fenced.

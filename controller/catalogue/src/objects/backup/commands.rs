@@ -6,6 +6,7 @@ use stor_backup::{BackupName, Record};
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
+use crate::Time;
 use crate::objects::snapshot::NewSnapshot;
 use crate::objects::volume::{NewVolume, Placement};
 
@@ -49,7 +50,7 @@ pub struct JobResult {
     pub unverified: bool,
     /// When the job ended. It is set when the command is applied.
     #[serde(default)]
-    pub finished: String,
+    pub finished: Time,
 }
 
 impl JobResult {

@@ -63,6 +63,7 @@ impl Apply<'_> {
     pub(crate) fn stamped_snapshot(&self, volume: &Volume, prefix: &str, id: Uuid) -> NewSnapshot {
         let time = self
             .at
+            .as_str()
             .get(..19)
             .unwrap_or_default()
             .replace(['-', ':'], "")

@@ -256,7 +256,7 @@ impl Apply<'_> {
 
     async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let stored = JobResult {
-            finished: self.at.to_owned(),
+            finished: self.at.clone(),
             downloaded_bytes: result
                 .downloaded_bytes
                 .filter(|_| self.feature_version >= MIRRORS),

@@ -20,6 +20,7 @@ use stor_backup::job::{Overwrite, Task};
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
+use crate::Time;
 use crate::db::{Loading, Result, json, query, statements, uuid};
 pub use commands::*;
 use job::ASSIGN_BACKUP_JOB;
@@ -83,7 +84,7 @@ pub struct Job {
     /// The node that runs or finished it.
     pub node: Option<String>,
     /// Time of the request.
-    pub created: String,
+    pub created: Time,
     /// How it ended.
     pub result: Option<JobResult>,
 }

@@ -137,7 +137,7 @@ impl Apply<'_> {
             sequence: query(SNAPSHOT_SEQUENCE, snapshot.id).value(self.conn).await?,
             cluster_id: cluster::cluster_id(self.conn).await?.unwrap_or_default(),
             size_bytes: snapshot.size,
-            created: snapshot.created.clone(),
+            created: snapshot.created.to_string(),
             run,
             full,
             ..Description::default()

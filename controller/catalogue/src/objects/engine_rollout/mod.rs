@@ -11,6 +11,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::VolumeId;
 
+use crate::Time;
 use crate::db::{Loading, Result, json, malformed, query, statements, uuid};
 pub use commands::*;
 
@@ -37,9 +38,9 @@ pub struct Rollout {
     /// Why an upgrade was aborted.
     pub reason: String,
     /// When it started.
-    pub started: String,
+    pub started: Time,
     /// When it ended.
-    pub ended: Option<String>,
+    pub ended: Option<Time>,
 }
 
 /// The phase of a [`Rollout`].

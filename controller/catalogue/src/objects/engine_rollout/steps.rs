@@ -59,7 +59,7 @@ impl Apply<'_> {
                 (false, _) => RolloutPhase::Canary,
             },
             reason: String::new(),
-            started: self.at.to_owned(),
+            started: self.at.clone(),
             ended: None,
         })
         .await?;
@@ -144,7 +144,7 @@ impl Apply<'_> {
         let changes = engine_rollout::changes(self.conn).await?;
         let count = |state| changes.iter().filter(|change| change.state == state).count();
         let (done, failed) = (count(ChangeState::Done), count(ChangeState::Failed));
-        rollout.ended = Some(self.at.to_owned());
+        rollout.ended = Some(self.at.clone());
         if rollout.phase.goes_back() {
             rollout.phase = RolloutPhase::RolledBack;
             let severity = if failed == 0 {

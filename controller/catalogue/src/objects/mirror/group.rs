@@ -12,6 +12,7 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use super::{Configuration, MAX_MIRRORS, Mirror};
+use crate::Time;
 use crate::context::{Apply, ApplyResult, stale_placement};
 use crate::db::{Json, Loading, Result, json, query, statements};
 use crate::objects::{mirror, volume};
@@ -42,7 +43,7 @@ pub struct MirrorGroup {
     /// Why it could not, by volume ID.
     pub errors: BTreeMap<Uuid, String>,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Index of the last entry that changed the group, or 0 if it is new.
     pub revision: u64,
 }
@@ -124,7 +125,7 @@ impl Apply<'_> {
         let all = groups(self.conn).await?;
         let (created, outcome) = match current(&all, group.id, group.revision)? {
             Some(old) if old == group => return Ok(Outcome::Unchanged),
-            Some(old) => (old.created.as_str(), Outcome::Changed),
+            Some(old) => (&old.created, Outcome::Changed),
             None if all.len() >= MAX_MIRRORS => {
                 let state = format!("cannot be created: a cluster has at most {MAX_MIRRORS} mirror groups");
                 return Err(group.object().wrong_state(state));
@@ -132,7 +133,7 @@ impl Apply<'_> {
             None => (self.at, Outcome::Created),
         };
         if !self.dry_run {
-            let created = created.to_owned();
+            let created = created.clone();
             self.store_group(MirrorGroup {
                 created,
                 ..group.clone()

@@ -84,7 +84,7 @@ impl Apply<'_> {
             remote: remote.to_owned(),
             source: source.to_owned(),
             is_primary: true,
-            created: self.at.to_owned(),
+            created: self.at.clone(),
             ..Mirror::default()
         }
     }

@@ -17,6 +17,7 @@ use stor_backup::{Description, Record};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::db::{Loading, Result, json, query, statements};
 use crate::objects::volume::{self, Volume};
 pub use commands::*;
@@ -76,7 +77,7 @@ pub struct Mirror {
     /// Why the last step has failed.
     pub error: Option<String>,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Index of the last entry that changed the mirror.
     pub revision: u64,
 }

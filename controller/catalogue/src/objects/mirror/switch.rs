@@ -171,7 +171,7 @@ impl Apply<'_> {
             parent: parent.branch(),
             parent_snapshot: parent.snapshot_id,
             parent_sequence: parent.sequence.filter(|_| self.feature_version >= SITES),
-            at: self.at.to_owned(),
+            at: self.at.to_string(),
         };
         mirror.lineage = parent.lineage;
         let promotions = &mut mirror.lineage.promotions;

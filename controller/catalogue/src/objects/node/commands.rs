@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Time;
+
 /// The way in which a node is evacuated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -87,7 +89,7 @@ pub struct ExpireNode {
     /// Node name.
     pub name: String,
     /// When the node went offline. The command is rejected if the node has connected since.
-    pub offline_since: String,
+    pub offline_since: Time,
 }
 
 /// The arguments of [`crate::Action::DeleteNode`].

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Node, NodeKind, ReportedNodeInfo, StoredNodeSpec};
+use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, query, statements};
 use crate::feature_version::{FAULT_RECOVERY, NODE_EXPIRY};
@@ -168,11 +169,11 @@ impl Apply<'_> {
     }
 
     /// Deletes an offline node. Its key is revoked until [`MAX_EXPIRED_KEYS`] later nodes have expired.
-    pub(crate) async fn expire_node(&mut self, name: &str, offline_since: &str) -> ApplyResult {
+    pub(crate) async fn expire_node(&mut self, name: &str, offline_since: &Time) -> ApplyResult {
         let object = Object::new(Kind::Node, name);
         self.require_feature_version(NODE_EXPIRY, &object)?;
         let node = self.require_node(name).await?;
-        if !node.can_expire() || node.offline_since.as_deref() != Some(offline_since) {
+        if !node.can_expire() || node.offline_since.as_ref() != Some(offline_since) {
             let state = format!("cannot rejoin, or has been connected since {offline_since}");
             return Err(object.wrong_state(state));
         }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, Result, json, optional, parsed, query, statements, words};
 use crate::objects::volume::Volume;
@@ -64,7 +65,7 @@ pub struct Node {
     /// No new replica is placed on the node.
     pub cordoned: bool,
     /// When the node went offline. `None` while it is connected.
-    pub offline_since: Option<String>,
+    pub offline_since: Option<Time>,
     /// The satellite last ran with `--rejoin`. Written by `NodeReported`.
     pub rejoins: bool,
     /// The owning tenant. `None` if the node belongs to the cluster.

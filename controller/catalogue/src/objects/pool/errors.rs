@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Pool;
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
 use crate::objects::checksums::format_sectors;
@@ -22,7 +23,7 @@ pub struct PoolErrors {
     /// Number of those that were rewritten.
     pub repairs: u64,
     /// When the latest error was recorded.
-    pub last: Option<String>,
+    pub last: Option<Time>,
     /// An event has announced errors, and none has announced their repair.
     pub announced: bool,
     /// The node's counters up to which the totals are complete.
@@ -95,9 +96,9 @@ impl Apply<'_> {
             totals.counted.clone_from(counters);
         }
         if totals.count(counters) > 0 {
-            totals.last = Some(self.at.to_owned());
+            totals.last = Some(self.at.clone());
             // A failing disk must not displace all other events: one each hour, and one when the total doubles.
-            if before.last.as_deref().and_then(hour) != hour(self.at)
+            if before.last.as_ref().and_then(hour) != hour(self.at)
                 || before.errors.checked_ilog2() != totals.errors.checked_ilog2()
             {
                 totals.announced = true;
@@ -150,6 +151,6 @@ impl Apply<'_> {
 }
 
 /// The part of an RFC 3339 time up to the hour.
-fn hour(time: &str) -> Option<&str> {
-    time.split(':').next()
+fn hour(time: &Time) -> Option<&str> {
+    time.as_str().split(':').next()
 }

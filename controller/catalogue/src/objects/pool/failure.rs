@@ -8,6 +8,7 @@ use stor_api::objects::Severity;
 use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::{StoredPoolSpec, pool_object};
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, from_columns, query, statements, uuid};
 use crate::feature_version::FAULT_RECOVERY;
@@ -40,8 +41,8 @@ pub struct PoolCondition {
     pub node: String,
     /// Its current storage has been usable at least once.
     pub ready: bool,
-    /// When it failed, RFC 3339; `None` while it works.
-    pub failed_since: Option<String>,
+    /// When it failed; `None` while it works.
+    pub failed_since: Option<Time>,
 }
 
 from_columns! { PoolCondition: name, node, ready, failed_since }
@@ -167,7 +168,7 @@ impl Apply<'_> {
                 }
             }
             // After a catalogue restore, the recorded in-sync set may be out of date.
-            if volume.unverified || here && !elsewhere {
+            if volume.maybe_stale || here && !elsewhere {
                 last.push(format!("volume {}", volume.name));
             }
         }

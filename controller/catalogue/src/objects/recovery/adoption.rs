@@ -149,7 +149,7 @@ impl Apply<'_> {
         {
             self.remove_target(target).await?;
         }
-        self.set_unverified(adoption.volume, false).await?;
+        self.set_maybe_stale(adoption.volume, false).await?;
         self.touch_all().await?;
         let message = format!(
             "Volume {} was adopted from its replicas at view {}.",
@@ -170,7 +170,7 @@ impl Apply<'_> {
             (Some(volume), _) if volume.phase == VolumePhase::Deleting => {
                 return Err(object.wrong_state("is being deleted"));
             }
-            (Some(volume), Some(expected)) if volume.row.revision == expected && volume.unverified => {
+            (Some(volume), Some(expected)) if volume.row.revision == expected && volume.maybe_stale => {
                 let (new, old) = (adoption.view, volume.row.view);
                 if new.epoch <= old.epoch || new.config <= old.config || volume.name != adoption.name {
                     return Err(Rejected::StaleCatalogue {
@@ -179,7 +179,7 @@ impl Apply<'_> {
                     .into());
                 }
             }
-            (Some(volume), Some(_)) if !volume.unverified => {
+            (Some(volume), Some(_)) if !volume.maybe_stale => {
                 return Err(object.wrong_state("is not locked and does not need to be adopted"));
             }
             (Some(volume), expected) => {

@@ -1,7 +1,7 @@
-//! Recovery from a stale catalogue: timelines, unverified volumes and adoption.
+//! Recovery from a stale catalogue: timelines, possibly stale volumes and adoption.
 //!
-//! Restoring a backup starts a new timeline in which every volume is unverified, because its row may be older
-//! than its data. An unverified volume is locked: it cannot be attached or deleted, and its view cannot
+//! Restoring a backup starts a new timeline in which every volume is possibly stale, because its row may be
+//! older than its data. Such a volume is locked: it cannot be attached or deleted, and its view cannot
 //! change. It is unlocked when every node that could hold a later view has reported to the leader, or when an
 //! adoption rebuilds the row from the replicas.
 
@@ -12,6 +12,7 @@ use sqlx::{Row, SqliteConnection};
 use stor_replication::ids::{View, VolumeId};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, query, statements, uuid};
 use crate::objects::volume::{self, VolumeFilter, VolumePhase};
@@ -25,8 +26,8 @@ statements! {
     COMPLETE_RECOVERY = "UPDATE cluster SET unsettled = 0";
     MUST_RETAIN = "SELECT EXISTS (SELECT 1 FROM cluster WHERE unsettled = 1) \
         OR EXISTS (SELECT 1 FROM volumes WHERE doubt = 1)";
-    MARK_ALL_UNVERIFIED = "UPDATE volumes SET doubt = 1, revision = ?";
-    SET_UNVERIFIED = "UPDATE volumes SET doubt = ?, revision = ? WHERE id = ?";
+    MARK_ALL_MAYBE_STALE = "UPDATE volumes SET doubt = 1, revision = ?";
+    SET_MAYBE_STALE = "UPDATE volumes SET doubt = ?, revision = ? WHERE id = ?";
     /// Marks all volumes as initialized after a restore, because they may have been used since the backup.
     MARK_VOLUMES_INITIALIZED = "UPDATE volumes SET blank = 0";
     MARK_SNAPSHOTS_INITIALIZED = "UPDATE snapshots SET blank = 0";
@@ -43,7 +44,7 @@ pub struct Timeline {
     /// Number of restores so far.
     pub generation: u64,
     /// Time of the last restore.
-    pub restored: Option<String>,
+    pub restored: Option<Time>,
     /// Recovery is incomplete: nodes may still hold unreported state from an earlier timeline.
     pub in_recovery: bool,
 }
@@ -79,7 +80,7 @@ pub fn timeline(conn: &mut SqliteConnection) -> Loading<'_, Option<Timeline>> {
 }
 
 /// Whether nodes must retain data that this timeline does not list. This is the case during recovery, and
-/// while any volume is unverified.
+/// while any volume is possibly stale.
 pub fn must_retain(conn: &mut SqliteConnection) -> Loading<'_, bool> {
     query(MUST_RETAIN, ()).value(conn)
 }
@@ -94,7 +95,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.run(BEGIN_TIMELINE, (new.id, self.at)).await?;
-        self.run(MARK_ALL_UNVERIFIED, self.index).await?;
+        self.run(MARK_ALL_MAYBE_STALE, self.index).await?;
         for statement in [
             MARK_VOLUMES_INITIALIZED,
             MARK_SNAPSHOTS_INITIALIZED,
@@ -122,14 +123,14 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    pub(crate) async fn mark_unverified(&mut self, reported: &[(VolumeId, View)]) -> ApplyResult {
+    pub(crate) async fn mark_maybe_stale(&mut self, reported: &[(VolumeId, View)]) -> ApplyResult {
         let mut changed = false;
         for (id, view) in reported {
             let Some(volume) = volume::volume(self.conn, *id).await? else {
                 continue;
             };
             // Check again: the proposer may have read older rows.
-            if volume.unverified
+            if volume.maybe_stale
                 || volume.phase == VolumePhase::Deleting
                 || !is_newer_view(*view, volume.row.view)
             {
@@ -139,7 +140,7 @@ impl Apply<'_> {
             if self.dry_run {
                 continue;
             }
-            self.set_unverified(*id, true).await?;
+            self.set_maybe_stale(*id, true).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is locked: a node reported view {view}, but the catalogue has view {}.",
@@ -156,14 +157,14 @@ impl Apply<'_> {
             let Some(volume) = volume::volume(self.conn, *id).await? else {
                 continue;
             };
-            if !volume.unverified || volume.row.view != *view {
+            if !volume.maybe_stale || volume.row.view != *view {
                 continue;
             }
             changed = true;
             if self.dry_run {
                 continue;
             }
-            self.set_unverified(*id, false).await?;
+            self.set_maybe_stale(*id, false).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
@@ -175,11 +176,11 @@ impl Apply<'_> {
         self.verification_changed(changed).await
     }
 
-    async fn set_unverified(&mut self, id: VolumeId, unverified: bool) -> ApplyResult<()> {
-        self.run(SET_UNVERIFIED, (unverified, self.index, id)).await
+    async fn set_maybe_stale(&mut self, id: VolumeId, maybe_stale: bool) -> ApplyResult<()> {
+        self.run(SET_MAYBE_STALE, (maybe_stale, self.index, id)).await
     }
 
-    /// Marks every node's desired state as changed, because it depends on whether any volume is unverified.
+    /// Marks every node's desired state as changed, because it depends on whether any volume may be stale.
     async fn verification_changed(&mut self, changed: bool) -> ApplyResult {
         if !changed {
             return Ok(Outcome::Unchanged);
@@ -194,7 +195,7 @@ impl Apply<'_> {
         let current = timeline(self.conn).await?;
         let due = current.is_some_and(|timeline| timeline.id == id && timeline.in_recovery);
         if !due
-            || !volume::volumes_matching(self.conn, VolumeFilter::Unverified)
+            || !volume::volumes_matching(self.conn, VolumeFilter::MaybeStale)
                 .await?
                 .is_empty()
         {

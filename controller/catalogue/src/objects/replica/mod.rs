@@ -13,6 +13,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::Change;
 
+use crate::Time;
 use crate::db::{Loading, Result, parsed, query, statements, uuid, words};
 use crate::objects::volume::Placement;
 pub use tombstone::*;
@@ -179,7 +180,7 @@ pub async fn ejected_at(
     conn: &mut SqliteConnection,
     volume: VolumeId,
     replica: ReplicaId,
-) -> sqlx::Result<Option<String>> {
+) -> sqlx::Result<Option<Time>> {
     Ok(query(EJECTED_AT, (volume, replica))
         .optional_value(conn)
         .await?

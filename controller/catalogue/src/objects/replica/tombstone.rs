@@ -7,6 +7,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 
+use crate::Time;
 use crate::context::{Apply, ApplyError, ApplyResult, count};
 use crate::db::{Loading, Result, query, statements, uuid};
 use crate::objects::pool::pool_object;
@@ -45,7 +46,7 @@ pub struct Tombstone {
     /// Allocated bytes as last reported, if known.
     pub allocated: Option<u64>,
     /// When the volume was deleted.
-    pub deleted: String,
+    pub deleted: Time,
     /// The files must be kept for now, because the volume's rollback can still be undone.
     pub held: bool,
 }

@@ -16,6 +16,7 @@ use stor_api::objects::{CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
+use crate::Time;
 use crate::db::{Json, Loading, Result, from_columns, json, malformed, query, statements, uuid};
 use crate::feature_version::VERDICTS;
 use crate::objects::checksums::Loss;
@@ -73,7 +74,7 @@ pub struct Schedule {
     /// The requested settings.
     pub spec: StoredScheduleSpec,
     /// Creation time. No run is planned before it.
-    pub created: String,
+    pub created: Time,
     /// Index of the log entry that created or last changed the schedule. Runs do not change it.
     pub revision: u64,
     /// The latest run. It is recorded before its first snapshot is requested.
@@ -81,7 +82,7 @@ pub struct Schedule {
     /// While the run has volumes left, the name after which it continues.
     pub cursor: Option<String>,
     /// When the schedule was last resumed or given other times. No run is planned before it.
-    pub replanned: Option<String>,
+    pub replanned: Option<Time>,
     /// How often the schedule was taken back from a time in the future.
     pub rewinds: u32,
     /// The latest planned time from which it was taken back. Runs up to that time may repeat an earlier one.

@@ -14,6 +14,7 @@ use sqlx::sqlite::SqliteRow;
 use stor_replication::ids::{ReplicaId, ScrubRun};
 use stor_replication::scrub::{ScrubEnd, ScrubTask};
 
+use crate::Time;
 use crate::db::{Result, optional, words};
 pub(crate) use run::*;
 
@@ -79,11 +80,11 @@ pub struct Scrub {
     /// [`crate::feature_version::PERSISTENT_MISMATCHES`].
     pub inherited: Option<u32>,
     /// Start time.
-    pub started: String,
+    pub started: Time,
     /// End time.
-    pub ended: Option<String>,
+    pub ended: Option<Time>,
     /// The last time that a scrub of the volume completed.
-    pub completed: Option<String>,
+    pub completed: Option<Time>,
     /// Number of findings since the last acknowledgement, or since the last scrub that completed without
     /// findings.
     pub open: u64,

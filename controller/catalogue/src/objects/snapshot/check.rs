@@ -150,7 +150,7 @@ impl Apply<'_> {
     /// there, which therefore counts as damaged until then.
     async fn suspect_replica(&mut self, volume: &Volume, node: &str, rate: u64) -> ApplyResult<()> {
         let can_scrub =
-            volume.has_checksums() && volume.phase == VolumePhase::Available && !volume.unverified;
+            volume.has_checksums() && volume.phase == VolumePhase::Available && !volume.maybe_stale;
         let Some((id, _)) = volume
             .row
             .replicas

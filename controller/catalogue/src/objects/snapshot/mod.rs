@@ -33,6 +33,7 @@ use stor_replication::snapshot_rebuild::all_replicas_have_snapshot;
 use stor_replication::volume_row::{ReplicaEntry, SyncState};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::db::words;
 use crate::objects::checksums::{CopyCondition, Loss};
 use crate::objects::replica::{ReplicaLocation, ReplicaPhase};
@@ -110,7 +111,7 @@ pub struct Snapshot {
     /// Index of the log entry that requested the snapshot.
     pub queued: u64,
     /// Time of the request.
-    pub created: String,
+    pub created: Time,
     /// Index of the last entry that changed it.
     pub revision: u64,
     /// The clone for which this temporary snapshot exists. The snapshot is deleted when the clone is
@@ -296,5 +297,5 @@ pub struct Source {
 
 /// Whether the volume is available and verified, so that its set of replicas can be relied on.
 fn is_stable(volume: &Volume) -> bool {
-    volume.phase == VolumePhase::Available && !volume.unverified
+    volume.phase == VolumePhase::Available && !volume.maybe_stale
 }

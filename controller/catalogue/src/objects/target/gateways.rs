@@ -135,8 +135,8 @@ impl Apply<'_> {
     pub(super) async fn detach_gateway(&mut self, volume: Volume, force: bool) -> ApplyResult<()> {
         match gateway(&volume) {
             None => Ok(()),
-            // The view of an unverified volume must not change.
-            Some((node, _)) if volume.unverified => self.touch(node).await,
+            // The view of a possibly stale volume must not change.
+            Some((node, _)) if volume.maybe_stale => self.touch(node).await,
             Some(_) => {
                 let epoch = volume.row.view.epoch;
                 self.detach(volume, epoch, force).await.map(drop)

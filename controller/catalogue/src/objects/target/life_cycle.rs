@@ -73,7 +73,7 @@ impl Apply<'_> {
             spec: spec.clone(),
             phase: TargetPhase::Creating,
             moving_to: None,
-            created: self.at.to_owned(),
+            created: self.at.clone(),
             revision: self.index,
         })
         .await?;

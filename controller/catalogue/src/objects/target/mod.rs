@@ -15,6 +15,7 @@ use sqlx::{FromRow, SqliteConnection};
 use stor_api::objects::{Secret, TargetProtocol};
 use stor_replication::ids::{Epoch, VolumeId};
 
+use crate::Time;
 use crate::db::{Loading, Result, json, malformed, query, statements};
 use crate::objects::attachment::Attachment;
 use crate::objects::volume::{self, Volume};
@@ -35,7 +36,7 @@ pub struct Target {
     /// The destination of a planned move, until the volume is attached again.
     pub moving_to: Option<String>,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// Index of the last entry that changed its settings.
     pub revision: u64,
 }

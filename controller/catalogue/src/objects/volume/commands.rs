@@ -204,7 +204,7 @@ pub struct DeleteVolume {
     /// Expected revision.
     pub expect: Option<u64>,
     /// Every node has reported, and none has data of the volume. Deleting it loses nothing, even if its
-    /// row is unverified.
+    /// row is possibly stale.
     #[serde(default)]
     #[serde(rename = "gone")]
     pub absent: bool,

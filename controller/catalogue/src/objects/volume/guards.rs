@@ -13,7 +13,7 @@ pub(super) const DELETION_DEFERRED: &str =
     "is marked for deletion and will be deleted with its last snapshot";
 /// The columns of [`Intent::checks`].
 const STATES: [State; 10] = [
-    State::Unverified,
+    State::MaybeStale,
     State::Creating,
     State::Deleting,
     State::DeletionDeferred,
@@ -114,7 +114,7 @@ impl Intent {
 /// A state that forbids something. A volume can be in several.
 #[derive(Clone, Copy)]
 enum State {
-    Unverified,
+    MaybeStale,
     Creating,
     Deleting,
     DeletionDeferred,
@@ -142,7 +142,7 @@ impl Volume {
     fn rejection(&self, state: State) -> Option<ApplyError> {
         let (name, object) = (&self.name, self.object());
         Some(match state {
-            State::Unverified => self.unverified.then_some(Rejected::StaleCatalogue { object })?.into(),
+            State::MaybeStale => self.maybe_stale.then_some(Rejected::StaleCatalogue { object })?.into(),
             State::Protected => self.protected.then_some(Rejected::Protected { object })?.into(),
             State::Creating if self.phase == VolumePhase::Creating => object.wrong_state("is still being created"),
             State::Deleting if self.phase == VolumePhase::Deleting => object.wrong_state("is being deleted"),

@@ -20,6 +20,7 @@ use stor_replication::ids::{ReplicaId, SnapshotId};
 use stor_replication::volume_row::{SyncState, VolumeRow};
 use uuid::Uuid;
 
+use crate::Time;
 use crate::db::words;
 use crate::objects::attachment::{Attach, Attachment, FencedAttachment, Purpose};
 use crate::objects::checksums::{ChecksumPhase, Damage, SnapshotCheck};
@@ -50,7 +51,7 @@ pub struct Volume {
     /// The requested settings.
     pub spec: StoredVolumeSpec,
     /// Creation time.
-    pub created: String,
+    pub created: Time,
     /// The location of each replica in `row.replicas`.
     pub locations: BTreeMap<ReplicaId, ReplicaLocation>,
     /// The owner's attachment. Present exactly when the volume has an owner.
@@ -62,7 +63,7 @@ pub struct Volume {
     pub fenced: BTreeMap<String, FencedAttachment>,
     /// The row may be older than the data. No decision is based on it until the volume is verified or
     /// adopted.
-    pub unverified: bool,
+    pub maybe_stale: bool,
     /// The target size of a pending resize. The replicas grow before the volume does.
     pub grow_to: Option<u64>,
     /// The running or most recent scrub.
@@ -184,7 +185,7 @@ impl Volume {
         self.phase == VolumePhase::Creating
             && self.row.view.epoch.0 == 0
             && !self.rolling_back
-            && !self.unverified
+            && !self.maybe_stale
     }
 
     /// Describes the mismatches between the replicas and how to resolve them, as a phrase that follows "its

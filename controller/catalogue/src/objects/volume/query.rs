@@ -8,6 +8,7 @@ use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, Vie
 use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
 
 use super::{Intent, MinInSyncPolicy, RateLimits, Volume, VolumePhase};
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, Result, from_json, json, optional, parsed, query, statements, uuid};
 use crate::objects::attachment::{Attachment, FencedAttachment, Purpose};
@@ -54,7 +55,7 @@ statements! {
     TRASH_IDS_PAGE = "SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND name > ?1 \
         AND (?2 IS NULL OR tenant = ?2) ORDER BY name LIMIT ?3";
     TRASH_IDS_CALLED = "SELECT id FROM volumes WHERE trash IS NOT NULL AND ?1 IN (id, name, trash ->> 'name')";
-    VOLUME_IDS_UNVERIFIED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
+    VOLUME_IDS_MAYBE_STALE = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
@@ -147,7 +148,7 @@ pub enum VolumeFilter<'a> {
     /// Volumes with data locality whose owner has a pool but no replica.
     NotLocal,
     /// Volumes whose row may be older than their data.
-    Unverified,
+    MaybeStale,
     /// Volumes that a restore job overwrites.
     Restoring,
 }
@@ -189,7 +190,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             attachment,
             secondaries: BTreeMap::new(),
             fenced: BTreeMap::new(),
-            unverified: row.try_get("doubt")?,
+            maybe_stale: row.try_get("doubt")?,
             grow_to: row.try_get("grow_to")?,
             scrub: Scrub::from_joined_row(row)?,
             unformatted: row.try_get("blank")?,
@@ -378,7 +379,7 @@ pub fn volumes_matching<'a>(
             VolumeFilter::Moving => query(VOLUME_IDS_MOVING, ()),
             VolumeFilter::NotLocal => query(VOLUME_IDS_NOT_LOCAL, ()),
             VolumeFilter::Restoring => query(VOLUME_IDS_RESTORING, ()),
-            VolumeFilter::Unverified => query(VOLUME_IDS_UNVERIFIED, ()),
+            VolumeFilter::MaybeStale => query(VOLUME_IDS_MAYBE_STALE, ()),
         };
         let ids: Vec<String> = ids.values(conn).await?;
         volumes(conn, &ids).await
@@ -389,7 +390,7 @@ pub fn volumes_matching<'a>(
 /// interval for volumes whose class sets none. Volumes with a replica on an `excluded` node are left out.
 pub fn scrub_candidates<'a>(
     conn: &'a mut SqliteConnection,
-    now: &'a str,
+    now: &'a Time,
     days: u16,
     excluded: &[&str],
 ) -> Loading<'a, Vec<String>> {
@@ -430,7 +431,7 @@ pub fn eject_reason(text: &str) -> Option<EjectReason> {
 }
 
 impl Apply<'_> {
-    /// Loads a volume, and rejects the command if the volume is missing or unverified.
+    /// Loads a volume, and rejects the command if the volume is missing or possibly stale.
     pub(crate) async fn require_verified(&mut self, id: VolumeId) -> ApplyResult<Volume> {
         let volume = self.require_volume(id).await?;
         volume.ensure_may(Intent::Rely)?;

@@ -12,6 +12,7 @@ use stor_api::name::linstor::DRBD_NAME_PROPERTY;
 use stor_input::duration;
 
 use super::{DELETION_DEFERRED, Intent, NameVolume, Volume, VolumePhase, volumes};
+use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, query, statements};
 use crate::objects::snapshot::{self, SnapshotFilter};
@@ -34,7 +35,7 @@ pub struct Trash {
     /// The name that the volume had.
     pub name: String,
     /// When it was deleted.
-    pub deleted: String,
+    pub deleted: Time,
     /// How long it is kept. `None` keeps it until a user purges it.
     pub keep_seconds: Option<u64>,
     /// When that time began. `None` while the volume waits for its snapshots under its own name.
@@ -45,7 +46,7 @@ pub struct Trash {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TrashTime {
     /// The leader's wall clock.
-    pub time: String,
+    pub time: Time,
     /// The value of [`trash_clock`].
     pub clock: u64,
 }
@@ -102,7 +103,7 @@ pub fn trash_clock(conn: &mut SqliteConnection) -> Loading<'_, Option<u64>> {
 /// Loads the volumes whose time in the trash has ended by both the wall clock `now` and the trash's `clock`.
 pub fn expired_trash<'a>(
     conn: &'a mut SqliteConnection,
-    now: &'a str,
+    now: &'a Time,
     clock: u64,
 ) -> Loading<'a, Vec<Volume>> {
     Box::pin(async move {
@@ -155,7 +156,7 @@ impl Apply<'_> {
         }
         let mut trash = volume.trash.as_deref().cloned().unwrap_or_else(|| Trash {
             name: volume.name.clone(),
-            deleted: self.at.to_owned(),
+            deleted: self.at.clone(),
             keep_seconds: Some(args.keep_seconds),
             since: None,
         });
@@ -163,7 +164,7 @@ impl Apply<'_> {
             ("volume-retired", DELETION_DEFERRED.to_owned())
         } else {
             trash.since = Some(TrashTime {
-                time: self.at.to_owned(),
+                time: self.at.clone(),
                 clock: query(TRASH_CLOCK, ())
                     .optional_value(self.conn)
                     .await?

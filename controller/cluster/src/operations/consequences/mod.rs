@@ -12,7 +12,7 @@ mod io;
 use futures_util::future::BoxFuture;
 use stor_api::objects::{ConsequenceKind, PlanDetails};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Outcome, snapshot, volume};
+use stor_catalogue::{Action, Outcome, Time, snapshot, volume};
 
 use super::Result;
 use crate::cluster::ReadView;
@@ -79,7 +79,7 @@ fn created_by(action: &Action) -> Vec<Object> {
 }
 
 /// When an object that holds data was created.
-async fn creation_time(view: &mut ReadView, object: &Object) -> Result<Option<String>> {
+async fn creation_time(view: &mut ReadView, object: &Object) -> Result<Option<Time>> {
     Ok(match (object.kind, object.name.split_once('@')) {
         (Kind::Volume, _) => volume::volume_named(view.rows(), &object.name)
             .await?
@@ -91,10 +91,9 @@ async fn creation_time(view: &mut ReadView, object: &Object) -> Result<Option<St
     })
 }
 
-fn short_time(time: &str) -> String {
-    let parsed = time.parse::<jiff::Timestamp>();
-    parsed.map_or_else(
-        |_| time.to_owned(),
+fn short_time(time: &Time) -> String {
+    time.timestamp().map_or_else(
+        || time.to_string(),
         |time| time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
     )
 }

@@ -10,7 +10,7 @@ use stor_api::objects::{self, Secret, TargetChange, TargetProtocol, TargetSpec};
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::target::{self, ChangeTarget, MoveTarget, StoredTargetSpec, Target, TargetPhase};
 use stor_catalogue::volume::{self, Volume};
-use stor_catalogue::{Action, Kind, Outcome};
+use stor_catalogue::{Action, Kind, Outcome, Time};
 use stor_decisions::status;
 use stor_decisions::target::Facts;
 
@@ -135,7 +135,7 @@ pub async fn draft_create(ctx: &Context, request: &TargetSpec) -> Result<Action>
         spec,
         phase: TargetPhase::Creating,
         moving_to: None,
-        created: String::new(),
+        created: Time::default(),
         revision: 0,
     };
     let rows = Rows::load(view, target).await?;

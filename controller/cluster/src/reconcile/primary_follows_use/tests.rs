@@ -231,7 +231,7 @@ fn primary_stays_unless_every_condition_holds() {
     let obstacles: [fn(&mut Scene); 10] = [
         |scene| scene.volume.properties.clear(),
         |scene| scene.volume.name = "db2".into(),
-        |scene| scene.volume.unverified = true,
+        |scene| scene.volume.maybe_stale = true,
         |scene| scene.volume.row.view.epoch = Epoch(4),
         |scene| scene.volume.attachment.as_mut().unwrap().detaching = true,
         |scene| scene.volume.secondaries.get_mut("k2").unwrap().read_only = true,

@@ -239,7 +239,7 @@ fn is_movable(volume: &Volume, observed: &Observations) -> bool {
     });
     healthy
         && volume.phase == VolumePhase::Available
-        && !volume.unverified
+        && !volume.maybe_stale
         && volume.grow_to.is_none()
         && volume.describe_mismatches().is_none()
         && volume.row.replicas.len() < MAX_REPLICAS

@@ -68,7 +68,7 @@ fn volume() -> Volume {
             shared: false,
             number: 0,
         }),
-        unverified: true,
+        maybe_stale: true,
         ..crate::samples::volume_of(VolumeRow {
             volume: ID,
             size: 8192,

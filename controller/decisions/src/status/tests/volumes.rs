@@ -218,14 +218,14 @@ fn pending_deletion_names_the_blocking_nodes() {
 }
 
 #[test]
-fn unverified_volume_reason_omits_the_pending_attach() {
+fn possibly_stale_volume_reason_omits_the_pending_attach() {
     let mut cluster = Cluster::new();
     cluster.k1.engines[0] = EngineStatus {
         reason: "the catalogue refused".into(),
         ..engine(EngineState::Starting)
     };
     let mut row = volume();
-    row.unverified = true;
+    row.maybe_stale = true;
     let (state, reason, _) = states(&row, &cluster.observations());
     assert_eq!(state, VolumeState::CatalogueBehind);
     assert!(

@@ -63,7 +63,7 @@ fn pending(row: &Volume, observed: &Observations) -> Vec<Pending> {
     };
     let report = |id: &ReplicaId| observed.replica(&row.row.replicas.get(id)?.node, row.row.volume, *id);
     match row.phase {
-        _ if row.unverified => return Vec::new(),
+        _ if row.maybe_stale => return Vec::new(),
         VolumePhase::Deleting => return Vec::new(),
         VolumePhase::Creating => {
             let copied = row
