@@ -14,6 +14,7 @@ mod checksums;
 mod failpoints;
 mod faults;
 mod machines;
+mod storctl;
 mod vms;
 
 use std::collections::BTreeMap;
@@ -412,21 +413,6 @@ impl Cluster {
                 Err(error) => Err(error.to_string()),
             })
         })
-    }
-
-    /// Runs `storctl` against the cluster. Returns its exit status, standard output and standard error.
-    pub fn storctl(&self, args: &[&str]) -> anyhow::Result<(i32, String, String)> {
-        let output = Command::new(self.root.join("bin/storctl"))
-            .args(args)
-            .env("STOR_URL", self.client.urls().join(","))
-            .stdin(Stdio::null())
-            .output()
-            .context("cannot run storctl")?;
-        Ok((
-            output.status.code().unwrap_or(-1),
-            String::from_utf8_lossy(&output.stdout).into_owned(),
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        ))
     }
 
     /// Returns the path of a daemon's join token file.

@@ -8,7 +8,7 @@ use stor_tests::secrets::Secrets;
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::{PASSPHRASE, Target, back_up, check_replicas, digest, on_both_targets, refused, storctl};
+use super::{PASSPHRASE, Target, back_up, check_replicas, digest, on_both_targets, refused};
 use crate::snapshots::consistency::snapshot_files;
 
 on_both_targets!(recover: new_cluster_restores_every_byte_from_s3, new_cluster_restores_every_byte_from_a_directory);
@@ -18,7 +18,7 @@ fn recover(target: &Target) -> anyhow::Result<()> {
     cluster::with(|cluster| {
         target.add_to(cluster)?;
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
-        storctl(cluster, "volume set db1 --property team=billing")?;
+        cluster.storctl_line("volume set db1 --property team=billing")?;
         let writer = Writer::start(&volume.attach_socket()?, OnLoss::Fail)?;
         for name in ["db1@first", "db1@second"] {
             writer.wait_for(300)?;
@@ -27,7 +27,7 @@ fn recover(target: &Target) -> anyhow::Result<()> {
         writer.stop()?;
         volume.detach(CLIENT)?;
         // The second backup must not depend on the first.
-        storctl(cluster, "backup delete db1@first --remote r --yes")?;
+        cluster.storctl_line("backup delete db1@first --remote r --yes")?;
         let id = cluster.run(cluster.client().snapshot("db1", "second"))?.id;
         let file = snapshot_files(cluster)?
             .into_iter()
@@ -45,7 +45,7 @@ fn recover(target: &Target) -> anyhow::Result<()> {
             "event list -o json",
             "audit list -o json",
         ] {
-            secrets.check_not_in(line, storctl(cluster, line)?.as_bytes())?;
+            secrets.check_not_in(line, cluster.storctl_line(line)?.as_bytes())?;
         }
         for daemon in ["c1", "s1", "s2", "s3"] {
             secrets.check_not_in(daemon, cluster.log(daemon).as_bytes())?;
@@ -76,9 +76,9 @@ fn recover(target: &Target) -> anyhow::Result<()> {
 
     cluster::with(|cluster| {
         target.add_to(cluster)?;
-        ensure!(storctl(cluster, "backup list --remote r -o name")? == "db1@second\n");
-        storctl(cluster, "backup verify db1@second --remote r")?;
-        storctl(cluster, "backup restore db1@second --remote r --as db2")?;
+        ensure!(cluster.storctl_line("backup list --remote r -o name")? == "db1@second\n");
+        cluster.storctl_line("backup verify db1@second --remote r")?;
+        cluster.storctl_line("backup restore db1@second --remote r --as db2")?;
         check_replicas(cluster, "db2", expected)?;
         let restored = Volume::of(cluster, "db2");
         let volume = restored.get()?;
@@ -123,7 +123,7 @@ fn unusable_remotes_are_refused_with_their_cause() -> anyhow::Result<()> {
             format!("{}:wrong-secret", minio.access_key()),
         )?;
         create(&good, "credentials")?;
-        ensure!(storctl(cluster, "remote list -o name")? == "r\n");
+        ensure!(cluster.storctl_line("remote list -o name")? == "r\n");
         Ok(())
     })
 }

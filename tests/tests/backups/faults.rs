@@ -11,8 +11,8 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 use super::{
-    MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, storctl,
-    wait_for_job, wait_until_done,
+    MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, wait_for_job,
+    wait_until_done,
 };
 
 /// Creates `db1` with `mebibytes` of data, and returns its digest.
@@ -24,7 +24,9 @@ fn prepare(cluster: &Cluster, target: &Target, mebibytes: u64) -> anyhow::Result
 }
 
 fn set_limit(cluster: &Cluster, limit: &str) -> anyhow::Result<()> {
-    storctl(cluster, &format!("remote set r --bandwidth-limit {limit}")).map(drop)
+    cluster
+        .storctl_line(&format!("remote set r --bandwidth-limit {limit}"))
+        .map(drop)
 }
 
 /// Starts a slow restore of `db1@b`, and waits until it has made progress.
@@ -53,7 +55,7 @@ fn survive_kills(target: &Target) -> anyhow::Result<()> {
             job.done_bytes > 0 && job.read_bytes > 0 && job.uploaded_bytes > 0
         })?;
         ensure!(
-            storctl(cluster, "backup list --remote r -o name")?.is_empty(),
+            cluster.storctl_line("backup list --remote r -o name")?.is_empty(),
             "a partial backup is listed"
         );
         let (node, leader) = (&job.nodes[0], cluster.leader()?);
@@ -91,11 +93,11 @@ fn prune_during_restore(target: &Target) -> anyhow::Result<()> {
         back_up(cluster, "db1@b")?;
         let job = start_restore(cluster, "db2")?;
         // The catalogue does not know that this is the same location, so it acts like a second cluster.
-        storctl(cluster, &format!("remote create other {}", target.arguments()))?;
+        cluster.storctl_line(&format!("remote create other {}", target.arguments()))?;
         fill(Volume::of(cluster, "db1"), 8, 2)?;
-        storctl(cluster, "backup create db1@c --remote other")?;
+        cluster.storctl_line("backup create db1@c --remote other")?;
         for name in ["a", "b", "c"] {
-            storctl(cluster, &format!("backup delete db1@{name} --remote other --yes"))?;
+            cluster.storctl_line(&format!("backup delete db1@{name} --remote other --yes"))?;
         }
         ensure!(
             !cluster
@@ -184,11 +186,8 @@ fn repair(target: &Target) -> anyhow::Result<()> {
         wait_until_gone(cluster, "db2")?;
         back_up(cluster, "db1@next")?;
         for name in ["b", "next"] {
-            storctl(cluster, &format!("backup verify db1@{name} --remote r"))?;
-            storctl(
-                cluster,
-                &format!("backup restore db1@{name} --remote r --as {name}"),
-            )?;
+            cluster.storctl_line(&format!("backup verify db1@{name} --remote r"))?;
+            cluster.storctl_line(&format!("backup restore db1@{name} --remote r --as {name}"))?;
             check_replicas(cluster, name, expected)?;
         }
         Ok(())

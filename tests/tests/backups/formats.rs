@@ -5,7 +5,7 @@ use stor_api::objects::{Rekey, VolumeRequest};
 use stor_tests::cluster;
 use stor_tests::volume::{self, Volume};
 
-use super::{Target, back_up, refused, storctl};
+use super::{Target, back_up, refused};
 
 #[test]
 fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
@@ -13,7 +13,7 @@ fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         target.add_to(cluster)?;
         let client = cluster.client();
-        storctl(cluster, "class create vm --sector-size 512")?;
+        cluster.storctl_line("class create vm --sector-size 512")?;
         let mut request = VolumeRequest::from(volume::spec("db1", 1 << 20));
         request.class = Some("vm".into());
         for key in ["first", "ignored"] {
@@ -28,7 +28,7 @@ fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
         }
         Volume::of(cluster, "db1").wait_in_sync()?;
         refused(cluster, "volume create db1 1Mi --class vm", "it is encrypted")?;
-        storctl(cluster, "class set vm --sector-size 4096")?;
+        cluster.storctl_line("class set vm --sector-size 4096")?;
         cluster.run(client.rekey_volume("db1", &Rekey::new("first", "second")))?;
         ensure!(
             cluster
@@ -36,12 +36,9 @@ fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
                 .is_err()
         );
         back_up(cluster, "db1@b")?;
-        storctl(cluster, "volume clone db1 cloned")?;
-        storctl(
-            cluster,
-            "volume create from-snapshot --from-snapshot db1@b --class vm",
-        )?;
-        storctl(cluster, "backup restore db1@b --remote r --as from-backup")?;
+        cluster.storctl_line("volume clone db1 cloned")?;
+        cluster.storctl_line("volume create from-snapshot --from-snapshot db1@b --class vm")?;
+        cluster.storctl_line("backup restore db1@b --remote r --as from-backup")?;
         for name in ["db1", "cloned", "from-snapshot", "from-backup"] {
             let volume = cluster.run(client.volume_details(name))?;
             ensure!(
@@ -49,7 +46,7 @@ fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
                 "{volume:?}"
             );
         }
-        storctl(cluster, "volume create plain 1Mi --class vm")?;
+        cluster.storctl_line("volume create plain 1Mi --class vm")?;
         ensure!(cluster.run(client.volume_details("plain"))?.sector_size == 4096);
         Ok(())
     })

@@ -5,7 +5,7 @@ use stor_tests::cluster::{Cluster, Setup};
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, skip};
 
-use super::{MIB, Target, back_up, check_replicas, digest, fill, noise, storctl, write};
+use super::{MIB, Target, back_up, check_replicas, digest, fill, noise, write};
 
 #[test]
 fn small_change_in_a_large_volume_is_cheap_on_xfs() -> anyhow::Result<()> {
@@ -20,7 +20,7 @@ fn small_change_in_a_large_volume_is_cheap_on_xfs() -> anyhow::Result<()> {
     target.add_to(&cluster)?;
     let volume = Volume::create(&cluster, "db1", 3 << 30, &["s1"])?;
     check_cost_of_small_changes(&cluster, volume)?;
-    storctl(&cluster, "backup restore db1@scattered --remote r --as db2")?;
+    cluster.storctl_line("backup restore db1@scattered --remote r --as db2")?;
     check_replicas(&cluster, "db2", digest(&volume.files("s1")?.0)?)
 }
 

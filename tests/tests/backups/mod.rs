@@ -75,7 +75,9 @@ impl Target {
     }
 
     pub(crate) fn add_to(&self, cluster: &Cluster) -> anyhow::Result<()> {
-        storctl(cluster, &format!("remote create r {}", self.arguments())).map(drop)
+        cluster
+            .storctl_line(&format!("remote create r {}", self.arguments()))
+            .map(drop)
     }
 }
 
@@ -95,13 +97,6 @@ macro_rules! on_both_targets {
 }
 use on_both_targets;
 
-/// Runs a command that must succeed, and returns its output.
-pub(crate) fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(status == 0, "{line}: {stdout} {stderr}");
-    Ok(stdout)
-}
-
 /// Runs a command that must fail with a message that contains `expected`.
 pub(crate) fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::Result<()> {
     let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
@@ -114,7 +109,7 @@ pub(crate) fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::
 
 /// Backs up `volume@name`, and returns the bytes that were read and uploaded.
 pub(crate) fn back_up(cluster: &Cluster, backup: &str) -> anyhow::Result<(u64, u64)> {
-    let output = storctl(cluster, &format!("backup create {backup} --remote r -o json"))?;
+    let output = cluster.storctl_line(&format!("backup create {backup} --remote r -o json"))?;
     let json: serde_json::Value = serde_json::from_str(&output)?;
     json["read_bytes"]
         .as_u64()

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::volume::{SIZE, Volume};
 
-use super::{MIB, Target, back_up, files_below, fill, refused, storctl};
+use super::{MIB, Target, back_up, files_below, fill, refused};
 
 /// Runs a test with the remote `r` and the volume `db`, which has 1 MiB of data.
 fn with_volume(test: fn(&Cluster, &Target) -> anyhow::Result<()>) -> anyhow::Result<()> {
@@ -27,8 +27,8 @@ fn repeated_commands_say_that_nothing_was_copied() -> anyhow::Result<()> {
             "schedule create n --cron 0\t0\t1\t1\t* --keep 1 --volume db",
             &format!("remote create again {}", target.arguments()),
         ] {
-            ensure!(storctl(cluster, line)?.contains(" created"), "{line}");
-            let again = storctl(cluster, line)?;
+            ensure!(cluster.storctl_line(line)?.contains(" created"), "{line}");
+            let again = cluster.storctl_line(line)?;
             ensure!(
                 again.contains("exists (since 2") && again.contains("nothing was copied"),
                 "{again}"
@@ -36,18 +36,22 @@ fn repeated_commands_say_that_nothing_was_copied() -> anyhow::Result<()> {
             refused(cluster, &format!("{line} --if-exists fail"), "already exists")?;
         }
         ensure!(
-            storctl(cluster, "event list -o json")?
+            cluster
+                .storctl_line("event list -o json")?
                 .matches("already complete")
                 .count()
                 == 1
         );
         refused(cluster, "volume import db /dev/null", "already exists")?;
         ensure!(
-            storctl(cluster, "volume import db /dev/null --if-exists keep")?.contains("nothing was copied")
+            cluster
+                .storctl_line("volume import db /dev/null --if-exists keep")?
+                .contains("nothing was copied")
         );
         ensure!(back_up(cluster, "db")?.1 < MIB && back_up(cluster, "db --full")?.1 > MIB);
         ensure!(
-            storctl(cluster, "backup list --remote r -o name")?
+            cluster
+                .storctl_line("backup list --remote r -o name")?
                 .matches("db@2")
                 .count()
                 == 2
@@ -66,8 +70,8 @@ fn damage_is_shown_until_the_backup_is_repaired_or_deleted() -> anyhow::Result<(
         };
         let expect_shown = |expected| {
             let (list, status) = (
-                storctl(cluster, "backup list")?,
-                storctl(cluster, "status -o json")?,
+                cluster.storctl_line("backup list")?,
+                cluster.storctl_line("status -o json")?,
             );
             ensure!(
                 [list.contains("damaged"), status.contains("BACKUP_DAMAGED")] == [expected; 2],
@@ -80,15 +84,15 @@ fn damage_is_shown_until_the_backup_is_repaired_or_deleted() -> anyhow::Result<(
         refused(cluster, "backup verify db@a", "damaged")?;
         expect_shown(true)?;
         back_up(cluster, "db@b")?;
-        storctl(cluster, "backup verify db@a")?;
+        cluster.storctl_line("backup verify db@a")?;
         expect_shown(false)?;
-        storctl(cluster, "backup delete db@a --yes")?;
+        cluster.storctl_line("backup delete db@a --yes")?;
         damage()?;
         refused(cluster, "backup restore db@b --as copy", "under a new name")?;
         expect_shown(true)?;
         // Another cluster may delete the backup.
         fs::remove_file(target.path().join("backups/db/b.json"))?;
-        storctl(cluster, "backup delete db@b --yes")?;
+        cluster.storctl_line("backup delete db@b --yes")?;
         expect_shown(false)
     })
 }
@@ -103,19 +107,21 @@ fn damage_that_one_job_finds_reaches_every_backup_that_needs_the_data() -> anyho
         packs.retain(|path| path.metadata().is_ok_and(|file| file.len() > MIB));
         crate::snapshots::damage::flip(&packs[0], MIB / 2)?;
         refused(cluster, "backup verify db@a", "damaged")?;
-        storctl(cluster, "backup delete db@a --yes")?;
+        cluster.storctl_line("backup delete db@a --yes")?;
         let shown = || {
             anyhow::Ok((
-                storctl(cluster, "backup list")?.matches("damaged").count(),
-                storctl(cluster, "status -o json")?.contains("BACKUP_DAMAGED"),
-                storctl(cluster, "volume list --no-backup-within 1h -o name")?.contains("db"),
+                cluster.storctl_line("backup list")?.matches("damaged").count(),
+                cluster.storctl_line("status -o json")?.contains("BACKUP_DAMAGED"),
+                cluster
+                    .storctl_line("volume list --no-backup-within 1h -o name")?
+                    .contains("db"),
             ))
         };
         ensure!(shown()? == (2, true, true), "{:?}", shown());
 
         back_up(cluster, "db@d")?;
         ensure!(shown()? == (0, false, false), "{:?}", shown());
-        storctl(cluster, "backup verify db@b").map(drop)
+        cluster.storctl_line("backup verify db@b").map(drop)
     })
 }
 
@@ -123,7 +129,7 @@ fn damage_that_one_job_finds_reaches_every_backup_that_needs_the_data() -> anyho
 fn another_repository_at_the_location_of_a_remote_is_refused() -> anyhow::Result<()> {
     with_volume(|cluster, target| {
         fs::remove_dir_all(target.path())?;
-        storctl(cluster, &format!("remote create other {}", target.arguments()))?;
+        cluster.storctl_line(&format!("remote create other {}", target.arguments()))?;
         refused(
             cluster,
             "backup create db@a --remote r",
@@ -138,14 +144,8 @@ fn catalogue_backups_are_for_administrators_and_downloads_are_audited() -> anyho
     cluster::with_three_controllers(|cluster| {
         target.add_to(cluster)?;
         let scratch = cluster.scratch().display().to_string();
-        storctl(
-            cluster,
-            "schedule create meta --cron 0\t0\t1\t1\t* --keep 1 --catalogue --remote r",
-        )?;
-        storctl(
-            cluster,
-            &format!("token create op --role operator --file {scratch}/op"),
-        )?;
+        cluster.storctl_line("schedule create meta --cron 0\t0\t1\t1\t* --keep 1 --catalogue --remote r")?;
+        cluster.storctl_line(&format!("token create op --role operator --file {scratch}/op"))?;
         for line in ["schedule delete meta", "backup delete _catalogue@x"] {
             refused(
                 cluster,
@@ -154,12 +154,9 @@ fn catalogue_backups_are_for_administrators_and_downloads_are_audited() -> anyho
             )?;
         }
         for (number, url) in cluster.client().urls().iter().enumerate() {
-            storctl(
-                cluster,
-                &format!("controller backup {scratch}/{number} --url {url}"),
-            )?;
+            cluster.storctl_line(&format!("controller backup {scratch}/{number} --url {url}"))?;
         }
-        let audit = storctl(cluster, "audit list -o json")?;
+        let audit = cluster.storctl_line("audit list -o json")?;
         ensure!(audit.matches("download-catalogue").count() == 3, "{audit}");
         Ok(())
     })

@@ -6,7 +6,7 @@ use stor_api::objects::CATALOGUE_VOLUME;
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::{cluster, wait};
 
-use super::{Target, fill, storctl};
+use super::{Target, fill};
 
 #[test]
 fn schedules_back_up_and_prune_across_a_leader_change() -> anyhow::Result<()> {
@@ -47,20 +47,17 @@ fn schedules_back_up_and_prune_across_a_leader_change() -> anyhow::Result<()> {
         cluster.kill(&[&leader])?;
         cluster.start_again(&[&leader])?;
         let second = next_backups(&first)?;
-        storctl(cluster, "schedule delete data meta --yes")?;
+        cluster.storctl_line("schedule delete data meta --yes")?;
         wait::until(wait::LONG, "only the latest snapshot remains", || {
-            Ok(storctl(cluster, "snapshot list -o name")?.trim() == second[1])
+            Ok(cluster.storctl_line("snapshot list -o name")?.trim() == second[1])
         })?;
         let file = cluster.scratch().join("catalogue");
-        storctl(
-            cluster,
-            &format!(
-                "backup export {} {} --from {}",
-                second[0],
-                file.display(),
-                target.arguments()
-            ),
-        )?;
+        cluster.storctl_line(&format!(
+            "backup export {} {} --from {}",
+            second[0],
+            file.display(),
+            target.arguments()
+        ))?;
         let description = stor_api::backup::check(&file)?;
         ensure!(
             description.controllers.len() == 3 && description.complete,

@@ -4,17 +4,17 @@ use anyhow::ensure;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::wait;
 
-use super::{Target, storctl};
+use super::Target;
 
 /// Creates a tenant with one volume, and returns the path of its token.
 fn tenant(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     let file = cluster.scratch().join(name);
-    storctl(cluster, &format!("tenant create {name}"))?;
-    storctl(cluster, &format!("tenant token {name} --file {}", file.display()))?;
-    storctl(
-        cluster,
-        &format!("volume create {name}-db 16MiB --token-file {}", file.display()),
-    )?;
+    cluster.storctl_line(&format!("tenant create {name}"))?;
+    cluster.storctl_line(&format!("tenant token {name} --file {}", file.display()))?;
+    cluster.storctl_line(&format!(
+        "volume create {name}-db 16MiB --token-file {}",
+        file.display()
+    ))?;
     Ok(file.display().to_string())
 }
 
@@ -24,7 +24,7 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         target.add_to(cluster)?;
         let (a, b) = (tenant(cluster, "a")?, tenant(cluster, "b")?);
-        let run = |token: &str, line: &str| storctl(cluster, &format!("{line} --token-file {token}"));
+        let run = |token: &str, line: &str| cluster.storctl_line(&format!("{line} --token-file {token}"));
         let refused = |token: &str, line: &str, expected| {
             super::refused(cluster, &format!("{line} --token-file {token}"), expected)
         };
@@ -34,7 +34,7 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
             "permission denied",
         )?;
         refused(&a, "backup create a-db@x --remote r", "remote r not found")?;
-        storctl(cluster, "remote grant r a b")?;
+        cluster.storctl_line("remote grant r a b")?;
         ensure!(!run(&a, "remote list -o json")?.contains("file://"));
         run(&a, "backup create a-db@x --remote r")?;
         run(&b, "backup create b-db@x --remote r")?;
@@ -53,7 +53,7 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
         }
         run(&a, "backup restore a-db@x --remote r --as again")?;
         ensure!(run(&a, "volume list -o name")? == "a-db\nagain\n");
-        ensure!(storctl(cluster, "backup list --remote r -o name")? == "a-db@x\nb-db@x\n");
+        ensure!(cluster.storctl_line("backup list --remote r -o name")? == "a-db@x\nb-db@x\n");
         let schedule = [
             "schedule",
             "create",
@@ -65,7 +65,7 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
             "--volume=b-db",
         ];
         ensure!(cluster.storctl(&schedule)?.0 == 0);
-        storctl(cluster, "remote revoke r a")?;
+        cluster.storctl_line("remote revoke r a")?;
         run(&b, "volume set b-db --property stor/schedule=n")?;
         refused(&a, "volume set a-db --property stor/schedule=n", "not granted")?;
         refused(&a, "backup list --remote r", "remote r not found")
@@ -79,20 +79,20 @@ fn selector_backs_up_only_the_tenants_that_were_granted_the_remote() -> anyhow::
         target.add_to(cluster)?;
         for name in ["a", "b"] {
             let token = tenant(cluster, name)?;
-            storctl(
-                cluster,
-                &format!("volume set {name}-db --property tier=db --token-file {token}"),
-            )?;
+            cluster.storctl_line(&format!(
+                "volume set {name}-db --property tier=db --token-file {token}"
+            ))?;
         }
-        storctl(cluster, "remote grant r b")?;
-        storctl(
-            cluster,
-            "schedule create n --cron *\t*\t*\t*\t* --keep 1 --remote r -l tier=db",
-        )?;
-        let jobs = || storctl(cluster, "backup jobs -o json");
+        cluster.storctl_line("remote grant r b")?;
+        cluster.storctl_line("schedule create n --cron *\t*\t*\t*\t* --keep 1 --remote r -l tier=db")?;
+        let jobs = || cluster.storctl_line("backup jobs -o json");
         wait::until(wait::LONG, "the first run", || Ok(jobs()?.contains("b-db")))?;
         ensure!(!jobs()?.contains("a-db"));
-        ensure!(storctl(cluster, "schedule describe n -o json")?.contains("not granted to tenant a"));
+        ensure!(
+            cluster
+                .storctl_line("schedule describe n -o json")?
+                .contains("not granted to tenant a")
+        );
         Ok(())
     })
 }

@@ -9,7 +9,7 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::commands::{satellite_args, start_with, storctl};
+use super::commands::{satellite_args, start_with};
 
 fn new_host(name: &str) -> String {
     format!("127.0.{}.{}", name.as_bytes()[0], &name[1..])
@@ -58,18 +58,15 @@ fn all_addresses_change_at_once_while_volume_is_attached() -> anyhow::Result<()>
         let medium = volume.attach_socket()?;
         let history = volume.fill(&medium, 64)?;
         let token = cluster.scratch().join("api.token");
-        storctl(
-            cluster,
-            &[
-                "token",
-                "create",
-                "t",
-                "--role",
-                "viewer",
-                "--file",
-                token.to_str().unwrap(),
-            ],
-        )?;
+        cluster.storctl_ok(&[
+            "token",
+            "create",
+            "t",
+            "--role",
+            "viewer",
+            "--file",
+            token.to_str().unwrap(),
+        ])?;
         cluster.kill(&[CONTROLLERS.as_slice(), &STORAGE, &[CLIENT]].concat())?;
 
         for name in CONTROLLERS {

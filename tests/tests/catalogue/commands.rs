@@ -7,15 +7,6 @@ use anyhow::ensure;
 use stor_tests::cluster::Cluster;
 use stor_tests::wait;
 
-pub(super) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(
-        status == 0,
-        "storctl {args:?} exited with status {status}: {stdout}{stderr}"
-    );
-    Ok(stdout)
-}
-
 pub(crate) fn wait_check(cluster: &Cluster, code: &str, object: &str) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("{code} of {object} is reported"), || {
         Ok(match cluster.status()? {

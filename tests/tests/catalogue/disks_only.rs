@@ -9,7 +9,7 @@ use stor_tests::history::History;
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::commands::{copy, start_with, storctl, wait_check};
+use super::commands::{copy, start_with, wait_check};
 
 /// Discards all state except the pools, and creates a new cluster that contains only the diskless node.
 pub(crate) fn reinstall(cluster: &Cluster) -> anyhow::Result<()> {
@@ -39,10 +39,7 @@ pub(crate) fn reinstall(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 pub(crate) fn enroll(cluster: &Cluster, node: &str, extra_args: &[&str]) -> anyhow::Result<()> {
-    storctl(
-        cluster,
-        &[&["node", "create", node, "127.0.0.1"], extra_args].concat(),
-    )?;
+    cluster.storctl_ok(&[&["node", "create", node, "127.0.0.1"], extra_args].concat())?;
     cluster.write_token(MemberRole::Node, node)?;
     cluster.start_again(&[node])?;
     cluster.wait_node(node, NodeState::Online)
@@ -51,9 +48,8 @@ pub(crate) fn enroll(cluster: &Cluster, node: &str, extra_args: &[&str]) -> anyh
 pub(crate) fn add_storage(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     enroll(cluster, node, &[])?;
     let dir = cluster.dir().join(node).join("pool");
-    storctl(
-        cluster,
-        &[
+    cluster
+        .storctl_ok(&[
             "pool",
             "create",
             POOL,
@@ -61,9 +57,8 @@ pub(crate) fn add_storage(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
             node,
             "--dir",
             dir.to_str().unwrap(),
-        ],
-    )
-    .map(drop)
+        ])
+        .map(drop)
 }
 
 fn write_more(volume: &Volume<'_>, history: History) -> anyhow::Result<History> {
@@ -87,7 +82,7 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
                 cluster.scratch().join("old"),
             );
             match name {
-                "intact" => drop(storctl(cluster, &["snapshot", "create", "intact@one"])?),
+                "intact" => drop(cluster.storctl_ok(&["snapshot", "create", "intact@one"])?),
                 "old-copy" => {
                     copy(&files, &old)?;
                     history = write_more(&volume, history)?;
@@ -118,15 +113,12 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
                 notes.contains(&format!("storctl volume adopt NAME --id {id}")),
                 "{notes}"
             );
-            let plan = storctl(
-                cluster,
-                &["volume", "adopt", volume.name, "--id", id, "--dry-run"],
-            )?;
+            let plan = cluster.storctl_ok(&["volume", "adopt", volume.name, "--id", id, "--dry-run"])?;
             ensure!(
                 plan.contains("run a full resync to s1") == (volume.name != "intact"),
                 "{plan}"
             );
-            storctl(cluster, &["volume", "adopt", volume.name, "--id", id])?;
+            cluster.storctl_ok(&["volume", "adopt", volume.name, "--id", id])?;
             let medium = volume.attach_socket()?;
             volume.verify(&medium, history)?;
             volume.wait_in_sync()?;
@@ -136,7 +128,7 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
         }
         cluster.wait_healthy()?;
         // Only the snapshot's replicas are left as orphans, so removing orphans must not affect the volumes.
-        storctl(cluster, &["pool", "check", "--remove", "--yes"])?;
+        cluster.storctl_ok(&["pool", "check", "--remove", "--yes"])?;
         volumes
             .iter()
             .try_for_each(|(volume, _, history)| volume.verify_replicas(history))

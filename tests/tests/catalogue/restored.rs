@@ -18,7 +18,7 @@ use stor_tests::volume::{SIZE, Volume, attachment_spec};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::commands::{storctl, wait_check};
+use super::commands::wait_check;
 
 /// Number of blocks written to each volume in each pass.
 const SLOTS: usize = 256;
@@ -70,31 +70,28 @@ pub(crate) fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
         )?;
     }
     let (first, api) = (peer(cluster, "c1")?, cluster.port("c1")?);
-    let stdout = storctl(
-        cluster,
-        &[
-            "controller",
-            "restore",
-            backup.to_str().context("path")?,
-            "--name",
-            "c1",
-            "--dir",
-            cluster.dir().join("c1").to_str().context("path")?,
-            "--peer-listen",
-            &first,
-            "--api-listen",
-            &format!("127.0.0.1:{api}"),
-            "--authority",
-            cluster
-                .dir()
-                .join("c2.lost/authority.pem")
-                .to_str()
-                .context("path")?,
-            "--yes",
-            "--timeout",
-            "5s",
-        ],
-    )?;
+    let stdout = cluster.storctl_ok(&[
+        "controller",
+        "restore",
+        backup.to_str().context("path")?,
+        "--name",
+        "c1",
+        "--dir",
+        cluster.dir().join("c1").to_str().context("path")?,
+        "--peer-listen",
+        &first,
+        "--api-listen",
+        &format!("127.0.0.1:{api}"),
+        "--authority",
+        cluster
+            .dir()
+            .join("c2.lost/authority.pem")
+            .to_str()
+            .context("path")?,
+        "--yes",
+        "--timeout",
+        "5s",
+    ])?;
     println!("{stdout}");
     cluster.start_again(&["c1"])?;
     for name in ["c2", "c3"] {
@@ -132,8 +129,8 @@ fn check_locked(cluster: &Cluster, volume: &Volume<'_>) -> anyhow::Result<()> {
 }
 
 fn adopt(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    println!("{}", storctl(cluster, &["volume", "adopt", name, "--dry-run"])?);
-    println!("{}", storctl(cluster, &["volume", "adopt", name])?);
+    println!("{}", cluster.storctl_ok(&["volume", "adopt", name, "--dry-run"])?);
+    println!("{}", cluster.storctl_ok(&["volume", "adopt", name])?);
     Ok(())
 }
 
@@ -166,13 +163,13 @@ fn restore_of_old_backup_causes_no_data_loss_or_stale_reads() -> anyhow::Result<
         let backup = cluster.scratch().join("catalogue.backup");
         println!(
             "{}",
-            storctl(cluster, &["controller", "backup", backup.to_str().unwrap()])?
+            cluster.storctl_ok(&["controller", "backup", backup.to_str().unwrap()])?
         );
 
         // Changes after the backup: a replica is ejected and misses writes, a volume is attached on another
         // node, a running engine loses a replica and continues, one volume is deleted, and another is
         // created.
-        storctl(cluster, &["volume", "delete", "deleted", "--yes"])?;
+        cluster.storctl_ok(&["volume", "delete", "deleted", "--yes"])?;
         let medium = moved.medium(&moved.attach("s1", "socket", false)?)?;
         write_again(&medium, &mut moved_history)?;
         moved.detach("s1")?;
@@ -243,10 +240,10 @@ fn restore_of_old_backup_causes_no_data_loss_or_stale_reads() -> anyhow::Result<
         let medium_in_use = in_use.medium(&served)?;
         in_use.verify(&medium_in_use, &mut in_use_history)?;
         write_again(&medium_in_use, &mut in_use_history)?;
-        storctl(cluster, &["volume", "adopt", "found", "--id", &later_id])?;
+        cluster.storctl_ok(&["volume", "adopt", "found", "--id", &later_id])?;
         let found = Volume::of(cluster, "found");
         verify(&found, &mut later_history)?;
-        storctl(cluster, &["volume", "delete", "deleted", "--yes"])?;
+        cluster.storctl_ok(&["volume", "delete", "deleted", "--yes"])?;
         cluster.wait_healthy()?;
         for (volume, history) in [
             (&advanced, &advanced_history),
@@ -269,7 +266,7 @@ fn satellites_reject_controllers_from_before_the_restore() -> anyhow::Result<()>
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(100)?;
         let backup = cluster.scratch().join("catalogue.backup");
-        storctl(cluster, &["controller", "backup", backup.to_str().unwrap()])?;
+        cluster.storctl_ok(&["controller", "backup", backup.to_str().unwrap()])?;
         // A restore is rejected while the original cluster is running.
         let target = cluster.scratch().join("beside");
         let (status, _, stderr) = cluster.storctl(&[

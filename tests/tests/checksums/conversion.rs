@@ -7,13 +7,13 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::{BOTH, SIZE, SLOTS, flip, storctl, table, wait_clean, with_damage};
+use super::{BOTH, SIZE, SLOTS, flip, table, wait_clean, with_damage};
 use crate::backups::Target;
 
 #[test]
 fn setting_comes_from_the_request_the_class_or_the_source() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        storctl(cluster, "class create plain --checksums off", 0)?;
+        cluster.storctl_line("class create plain --checksums off")?;
         for (name, options, state) in [
             ("a", "8Mi", ChecksumState::On),
             ("b", "8Mi --class plain", ChecksumState::Off),
@@ -21,10 +21,14 @@ fn setting_comes_from_the_request_the_class_or_the_source() -> anyhow::Result<()
             ("d", "--from-volume a", ChecksumState::On),
             ("e", "--from-volume b", ChecksumState::Off),
         ] {
-            storctl(cluster, &format!("volume create {name} {options}"), 0)?;
+            cluster.storctl_line(&format!("volume create {name} {options}"))?;
             Volume::of(cluster, name).wait_checksums("has its setting", |status| status.state == state)?;
         }
-        ensure!(storctl(cluster, "volume create a 8Mi --checksums off", 4)?.contains("checksums are on"));
+        ensure!(
+            cluster
+                .storctl_exits("volume create a 8Mi --checksums off", 4)?
+                .contains("checksums are on")
+        );
 
         let (image, target) = (cluster.scratch().join("image"), Target::directory()?);
         std::fs::write(&image, [1; 4096])?;
@@ -55,7 +59,7 @@ fn setting_comes_from_the_request_the_class_or_the_source() -> anyhow::Result<()
             ("volume create k --from-snapshot h@off", "k", ChecksumState::On),
             ("snapshot rollback h@off --yes", "h", ChecksumState::On),
         ] {
-            storctl(cluster, line, 0)?;
+            cluster.storctl_line(line)?;
             Volume::of(cluster, name).wait_checksums(line, |status| status.state == state)?;
         }
         Ok(())
@@ -70,11 +74,7 @@ fn attached_volume_is_converted_back_and_forth_under_load() -> anyhow::Result<()
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         for setting in ["on", "off", "on"] {
             writer.wait_for(300)?;
-            storctl(
-                cluster,
-                &format!("volume set db1 --checksums {setting} --wait"),
-                0,
-            )?;
+            cluster.storctl_line(&format!("volume set db1 --checksums {setting} --wait"))?;
         }
         volume.check_scrub_is_clean()?;
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)?;
@@ -91,14 +91,14 @@ fn detached_conversion_waits_for_an_absent_replica_and_for_a_mismatch() -> anyho
         cluster.terminate("s2")?;
         cluster.wait_node("s2", stor_api::objects::NodeState::Offline)?;
         flip(&volume.files("s2")?.0, 50)?;
-        storctl(cluster, "volume set db1 --checksums on", 0)?;
+        cluster.storctl_line("volume set db1 --checksums on")?;
         volume.wait_checksums("waits for s2", |status| {
             status.reason.contains("node s2 is offline")
         })?;
         cluster.start_again(&["s2"])?;
         volume.wait_checksums("waits for a choice", |status| status.reason.contains("--prefer"))?;
-        storctl(cluster, "volume scrub db1 --prefer s1 --wait", 0)?;
-        storctl(cluster, "volume set db1 --checksums on --wait", 0)?;
+        cluster.storctl_line("volume scrub db1 --prefer s1 --wait")?;
+        cluster.storctl_line("volume set db1 --checksums on --wait")?;
         wait::until(wait::LONG, "the engine has exited", || {
             Ok(volume.engines("s1")?.is_empty() && volume.engines("s2")?.is_empty())
         })?;

@@ -9,7 +9,7 @@ use stor_tests::cluster::{self, CLIENT, Cluster, POOL};
 use stor_tests::volume::Volume;
 use stor_tests::{process, wait};
 
-use super::{BOTH, SIZE, SLOTS, flip, read, snapshot_file, storctl, wait_clean, wait_reported, with_damage};
+use super::{BOTH, SIZE, SLOTS, flip, read, snapshot_file, wait_clean, wait_reported, with_damage};
 
 #[test]
 fn damage_on_both_replicas_is_healed_after_an_engine_crash() -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ fn damage_on_both_replicas_is_healed_after_an_engine_crash() -> anyhow::Result<(
 fn clone_and_roll_back(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     volume.fill(&volume.attach_socket()?, SLOTS)?;
     flip(&volume.files("s1")?.0, 100)?;
-    storctl(cluster, "volume scrub db1 --wait", 1)?;
+    cluster.storctl_exits("volume scrub db1 --wait", 1)?;
     for line in [
         "volume clone db1 copy",
         "snapshot create db1@both",
@@ -52,7 +52,7 @@ fn clone_and_roll_back(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<
         "volume detach db1",
         "snapshot rollback db1@both --yes",
     ] {
-        storctl(cluster, line, 0)?;
+        cluster.storctl_line(line)?;
     }
     Ok(())
 }
@@ -78,8 +78,8 @@ fn mismatch_without_checksums_is_reported_for_clone_and_rollback() -> anyhow::Re
             wait_reported(cluster, "SCRUB_FOUND", object, true)?;
         }
         let export = format!("volume export db1@both {}/image", cluster.scratch().display());
-        ensure!(storctl(cluster, &export, 0)?.contains("may hold wrong data"));
-        storctl(cluster, "volume scrub copy --acknowledge", 0)?;
+        ensure!(cluster.storctl_exits(&export, 0)?.contains("may hold wrong data"));
+        cluster.storctl_line("volume scrub copy --acknowledge")?;
         wait_reported(cluster, "MISMATCH_INHERITED", "volume/copy", false)
     })
 }
@@ -93,17 +93,21 @@ fn failing_pool_is_reported_until_cleared_and_the_good_replica_is_kept() -> anyh
         for sector in [3, 70, 200] {
             flip(&volume.files("s2")?.0, sector)?;
         }
-        storctl(cluster, "volume scrub db1 --check --wait", 1)?;
+        cluster.storctl_exits("volume scrub db1 --check --wait", 1)?;
         for line in [
             "replica remove db1 --node s1 --yes",
             "volume set db1 --checksums off",
         ] {
-            ensure!(storctl(cluster, line, 4)?.contains("damaged"));
+            ensure!(cluster.storctl_exits(line, 4)?.contains("damaged"));
         }
-        ensure!(storctl(cluster, "volume scrub db1 --wait", 1)?.contains("3 repaired"));
+        ensure!(
+            cluster
+                .storctl_exits("volume scrub db1 --wait", 1)?
+                .contains("3 repaired")
+        );
         volume.verify_replicas(&history)?;
         wait::until(wait::LONG, "the repairs are counted", || {
-            Ok(storctl(cluster, "pool list", 0)?.contains("3 (3 repaired)"))
+            Ok(cluster.storctl_exits("pool list", 0)?.contains("3 (3 repaired)"))
         })?;
 
         cluster.terminate("s2")?;
@@ -111,7 +115,7 @@ fn failing_pool_is_reported_until_cleared_and_the_good_replica_is_kept() -> anyh
         volume.check_scrub_is_clean()?;
         let check = cluster.wait_check("POOL_CHECKSUM_ERRORS")?;
         ensure!(check.message.contains("s2/pool"), "{check:?}");
-        storctl(cluster, &format!("pool clear-errors {POOL} --node s2"), 0)?;
+        cluster.storctl_line(&format!("pool clear-errors {POOL} --node s2"))?;
         cluster.wait_healthy()
     })
 }
@@ -119,7 +123,7 @@ fn failing_pool_is_reported_until_cleared_and_the_good_replica_is_kept() -> anyh
 /// Creates `db1@a` and damages its sector 9 on `s1`. Returns its data files on `s1` and `s2`.
 fn damaged_snapshot(cluster: &Cluster) -> anyhow::Result<(PathBuf, PathBuf)> {
     Volume::create(cluster, "db1", SIZE, &BOTH)?.fill_and_detach(SLOTS)?;
-    storctl(cluster, "snapshot create db1@a", 0)?;
+    cluster.storctl_line("snapshot create db1@a")?;
     let file = |node| snapshot_file(cluster, "db1", "a", node);
     let (first, second) = (file("s1")?, file("s2")?);
     flip(&first, 9)?;
@@ -131,15 +135,21 @@ fn scrub_repairs_a_snapshot_and_reports_one_without_a_good_copy() -> anyhow::Res
     with_damage(|cluster| {
         let (first, second) = damaged_snapshot(cluster)?;
         ensure!(
-            storctl(cluster, "volume scrub db1 --check --wait", 0)?.contains("1 snapshot replica repaired")
+            cluster
+                .storctl_exits("volume scrub db1 --check --wait", 0)?
+                .contains("1 snapshot replica repaired")
         );
         ensure!(read(&first, 9)? == read(&second, 9)?);
 
         flip(&first, 20)?;
         flip(&second, 20)?;
-        ensure!(storctl(cluster, "volume scrub db1 --wait", 1)?.contains("offset 81920"));
+        ensure!(
+            cluster
+                .storctl_exits("volume scrub db1 --wait", 1)?
+                .contains("offset 81920")
+        );
         wait_reported(cluster, "SNAPSHOT_DAMAGED", "snapshot/db1@a", true)?;
-        storctl(cluster, "snapshot delete db1@a --yes", 0)?;
+        cluster.storctl_line("snapshot delete db1@a --yes")?;
         wait_reported(cluster, "SNAPSHOT_DAMAGED", "snapshot/db1@a", false)
     })
 }
@@ -154,7 +164,7 @@ fn repair_of_a_snapshot_is_reported_by_a_slow_leader() -> anyhow::Result<()> {
         cluster.pause_at(
             "s1",
             "snapshot-to-verify",
-            || storctl(cluster, "volume scrub db1", 0).map(drop),
+            || cluster.storctl_line("volume scrub db1").map(drop),
             || process::pause(leader, &cluster.dir()),
         )?;
         wait::until(wait::LONG, "s1 finds the damage", || {

@@ -11,7 +11,7 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{self, OnLoss, Writer};
 
-use super::{BOTH, SECTOR, TABLE, flip, read, storctl, wait_clean, with_damage, write};
+use super::{BOTH, SECTOR, TABLE, flip, read, wait_clean, with_damage, write};
 
 /// The first sector of the range of `fio`, after that of the background writer.
 const FIRST: u64 = writer::SLOTS as u64;
@@ -84,7 +84,7 @@ fn run(
             } else {
                 (5, &BOTH[1..])
             };
-            let describe = |node| storctl(cluster, &format!("pool describe sp01 --node {node}"), 0);
+            let describe = |node| cluster.storctl_exits(&format!("pool describe sp01 --node {node}"), 0);
             let pools = nodes.iter().map(describe).collect::<anyhow::Result<String>>()?;
             Ok((least..=5).any(|count| pools.contains(&format!("{count} ({count} repaired)"))))
         })?;
@@ -131,8 +131,8 @@ fn damage_under_a_damaged_table_page_never_reaches_the_client() -> anyhow::Resul
 #[test]
 fn damage_in_the_source_of_a_resync_is_not_copied() -> anyhow::Result<()> {
     run(cool, |cluster| {
-        storctl(cluster, "pool set sp01 --node s3 --tag for-db1", 0)?;
-        storctl(cluster, "replica add db1 --node s3", 0)?;
+        cluster.storctl_line("pool set sp01 --node s3 --tag for-db1")?;
+        cluster.storctl_line("replica add db1 --node s3")?;
         let volume = Volume::of(cluster, "db1");
         volume.wait_in_sync()?;
         let new = volume.files("s3")?.0;

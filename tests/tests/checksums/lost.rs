@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 
-use super::{BOTH, SECTOR, SIZE, SLOTS, flip, read, storctl, wait_reported, with_damage};
+use super::{BOTH, SECTOR, SIZE, SLOTS, flip, read, wait_reported, with_damage};
 use crate::backups::{Target, check_replicas, digest};
 
 fn lose_rebuild_and_accept(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<()> {
@@ -31,38 +31,46 @@ fn lose_rebuild_and_accept(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<
     })?;
     medium.open()?.write(10 * SECTOR, &bytes)?;
     volume.wait_checksums("lists one sector", |status| status.lost_offsets == [100 * SECTOR])?;
-    ensure!(storctl(cluster, "volume scrub db1 --wait", 1)?.contains("damaged on every replica"));
+    ensure!(
+        cluster
+            .storctl_exits("volume scrub db1 --wait", 1)?
+            .contains("damaged on every replica")
+    );
 
-    storctl(cluster, "volume clone db1 db2", 0)?;
+    cluster.storctl_line("volume clone db1 db2")?;
     wait_reported(cluster, "VOLUME_DAMAGED", "volume/db2", true)?;
     let reports = || {
         let checks = cluster.status()?.context("no status")?.checks;
         anyhow::Ok(checks.iter().filter(|one| one.code == "VOLUME_DAMAGED").count())
     };
-    storctl(cluster, "volume set db2 --property stor/keep-deleted=1d", 0)?;
-    storctl(cluster, "volume delete db2 --yes", 0)?;
+    cluster.storctl_line("volume set db2 --property stor/keep-deleted=1d")?;
+    cluster.storctl_line("volume delete db2 --yes")?;
     ensure!(reports()? == 1, "the volume in the trash raises an error");
-    storctl(cluster, "volume undelete db2", 0)?;
+    cluster.storctl_line("volume undelete db2")?;
     ensure!(reports()? == 2, "the undeleted volume raises no error");
 
     volume.detach(CLIENT)?;
-    storctl(cluster, "pool set sp01 --node s3 --tag for-db1", 0)?;
-    storctl(cluster, "replica add db1 --node s3", 0)?;
+    cluster.storctl_line("pool set sp01 --node s3 --tag for-db1")?;
+    cluster.storctl_line("replica add db1 --node s3")?;
     cluster.kill(&["c1"])?;
     cluster.start_again(&["c1"])?;
     volume.wait_in_sync()?;
     wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", true)?;
-    ensure!(storctl(cluster, "volume describe db1", 0)?.contains("409600"));
+    ensure!(
+        cluster
+            .storctl_exits("volume describe db1", 0)?
+            .contains("409600")
+    );
     let medium = volume.attach_socket()?;
     ensure!(
         medium.open()?.read(100 * SECTOR, &mut bytes).is_err(),
         "the rebuild has hidden the damage"
     );
 
-    storctl(cluster, "volume set db1 --checksums off", 4)?;
-    storctl(cluster, "volume scrub db1 --accept", 2)?;
+    cluster.storctl_exits("volume set db1 --checksums off", 4)?;
+    cluster.storctl_exits("volume scrub db1 --accept", 2)?;
     let damaged = read(&data, 100)?;
-    storctl(cluster, "volume scrub db1 --accept --prefer s1 --yes --wait", 0)?;
+    cluster.storctl_line("volume scrub db1 --accept --prefer s1 --yes --wait")?;
     wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", false)?;
     medium.open()?.read(100 * SECTOR, &mut bytes)?;
     ensure!(bytes == damaged);
@@ -85,11 +93,11 @@ fn sectors_beyond_the_limit_are_listed_when_there_is_room() -> anyhow::Result<()
         let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
         let (medium, data) = (volume.attach_socket()?, volume.files("s1")?.0);
         super::write(&data, 0, &vec![1; 257 * 4096])?;
-        storctl(cluster, "volume scrub db1 --wait", 1)?;
+        cluster.storctl_exits("volume scrub db1 --wait", 1)?;
         volume.wait_checksums("has a full list", |status| status.lost_offsets.len() == 256)?;
         medium.open()?.write(0, &vec![2; 256 * 4096])?;
         // A scrub also clears the list if the engine had not reported it before the write.
-        storctl(cluster, "volume scrub db1 --wait", 1)?;
+        cluster.storctl_exits("volume scrub db1 --wait", 1)?;
         volume.wait_checksums("lists the last sector", |status| {
             status.lost_offsets == [256 * SECTOR]
         })?;
@@ -107,7 +115,7 @@ fn lost_sector_refuses_a_partial_write_and_ends_with_a_discard_or_a_restore() ->
         let (data, target) = (volume.files("s1")?.0, Target::directory()?);
         let content = digest(&data)?;
         target.add_to(cluster)?;
-        storctl(cluster, "backup create db1@good", 0)?;
+        cluster.storctl_line("backup create db1@good")?;
         let medium = volume.attach_socket()?;
         for sector in [1, 2] {
             flip(&data, sector)?;
@@ -119,12 +127,12 @@ fn lost_sector_refuses_a_partial_write_and_ends_with_a_discard_or_a_restore() ->
         volume.detach(CLIENT)?;
 
         // The rollback loses nothing that the volume still has.
-        storctl(cluster, "snapshot create db1@damaged", 0)?;
-        storctl(cluster, "volume scrub db1 --wait", 1)?;
-        storctl(cluster, "snapshot rollback db1@damaged --yes", 0)?;
-        storctl(cluster, "backup restore db1@good --into db1 --yes", 0)?;
+        cluster.storctl_exits("snapshot create db1@damaged", 0)?;
+        cluster.storctl_exits("volume scrub db1 --wait", 1)?;
+        cluster.storctl_line("snapshot rollback db1@damaged --yes")?;
+        cluster.storctl_line("backup restore db1@good --into db1 --yes")?;
         check_replicas(cluster, "db1", content)?;
-        storctl(cluster, "volume scrub db1", 0)?;
+        cluster.storctl_line("volume scrub db1")?;
         wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", false)
     })
 }

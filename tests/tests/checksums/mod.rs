@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::maps::TABLE;
 use stor_tests::volume::Volume;
@@ -28,16 +28,6 @@ const BOTH: [&str; 2] = ["s1", "s2"];
 
 fn with_damage(test: impl FnOnce(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     cluster::with(|cluster| cluster.expect_damage().and_then(|()| test(cluster)))
-}
-
-/// Runs `storctl`, checks its exit status, and returns its output.
-fn storctl(cluster: &Cluster, line: &str, expected: i32) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(
-        status == expected,
-        "storctl {line} exited with {status}: {stdout}{stderr}"
-    );
-    Ok(stdout + &stderr)
 }
 
 fn read(path: &Path, sector: u64) -> anyhow::Result<[u8; 4096]> {

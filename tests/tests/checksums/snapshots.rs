@@ -8,7 +8,7 @@ use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{BOTH, SECTOR, SIZE, flip, snapshot_file, storctl, wait_clean, wait_reported, with_damage};
+use super::{BOTH, SECTOR, SIZE, flip, snapshot_file, wait_clean, wait_reported, with_damage};
 use crate::backups::{Target, back_up, check_replicas, digest, fill, noise};
 
 /// Creates `db1@a` on both nodes. Returns the digest of its content and its two files.
@@ -16,7 +16,7 @@ fn with_snapshot(cluster: &Cluster) -> anyhow::Result<(blake3::Hash, [PathBuf; 2
     let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
     fill(volume, 8, 1)?;
     let content = digest(&volume.files("s1")?.0)?;
-    storctl(cluster, "snapshot create db1@a", 0)?;
+    cluster.storctl_line("snapshot create db1@a")?;
     // The snapshot then has all of its data in its own files.
     fill(volume, 8, 2)?;
     let file = |node| snapshot_file(cluster, "db1", "a", node);
@@ -26,8 +26,7 @@ fn with_snapshot(cluster: &Cluster) -> anyhow::Result<(blake3::Hash, [PathBuf; 2
 /// Returns the digest of the image, and the output.
 fn export(cluster: &Cluster, snapshot: &str) -> anyhow::Result<(blake3::Hash, String)> {
     let image = cluster.scratch().join("image.raw");
-    let output = storctl(
-        cluster,
+    let output = cluster.storctl_exits(
         &format!("volume export {snapshot} {} --force", image.display()),
         0,
     )?;
@@ -38,12 +37,13 @@ fn check_backup(cluster: &Cluster, content: blake3::Hash) -> anyhow::Result<()> 
     let target = Target::directory()?;
     target.add_to(cluster)?;
     back_up(cluster, "db1@a")?;
-    storctl(cluster, "backup restore db1@a --as restored", 0)?;
+    cluster.storctl_line("backup restore db1@a --as restored")?;
     check_replicas(cluster, "restored", content)
 }
 
 fn snapshots(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
-    Ok(storctl(cluster, "snapshot list -o name", 0)?
+    Ok(cluster
+        .storctl_exits("snapshot list -o name", 0)?
         .lines()
         .map(str::to_owned)
         .collect())
@@ -66,7 +66,7 @@ fn lose_sector_after_a_run(cluster: &Cluster, keep: &str) -> anyhow::Result<(Str
         keep,
     ];
     ensure!(cluster.storctl(&create)?.0 == 0);
-    storctl(cluster, "schedule run h", 0)?;
+    cluster.storctl_line("schedule run h")?;
     let good = snapshots(cluster)?.remove(0);
     fill(volume, 1, 1)?;
     BOTH.iter().try_for_each(|node| flip(&volume.files(node)?.0, 2))?;
@@ -87,7 +87,7 @@ fn a_snapshot_taken_before_the_loss_was_recorded_displaces_no_good_one() -> anyh
         let (good, content) = lose_sector_after_a_run(cluster, "1")?;
         Volume::of(cluster, "db1").detach(CLIENT)?;
         for _ in 0..3 {
-            storctl(cluster, "schedule run h", 0)?;
+            cluster.storctl_line("schedule run h")?;
         }
         ensure!(export(cluster, &good)?.0 == content);
         Ok(())
@@ -99,11 +99,11 @@ fn a_schedule_keeps_the_last_snapshot_that_has_a_lost_sector() -> anyhow::Result
     with_damage(|cluster| {
         let (good, content) = lose_sector_after_a_run(cluster, "2")?;
         wait::until(wait::LONG, "the loss is recorded", || {
-            Ok(storctl(cluster, "event list", 0)?.contains("sectors-lost"))
+            Ok(cluster.storctl_exits("event list", 0)?.contains("sectors-lost"))
         })?;
         Volume::of(cluster, "db1").detach(CLIENT)?;
         for _ in 0..4 {
-            storctl(cluster, "schedule run h", 0)?;
+            cluster.storctl_line("schedule run h")?;
         }
         // The damaged ones displace each other.
         wait::until(wait::LONG, "three snapshots remain", || {
@@ -119,12 +119,16 @@ fn a_schedule_keeps_the_last_snapshot_that_has_a_lost_sector() -> anyhow::Result
             true,
         )?;
         let clone = format!("volume create db2 --from-snapshot {}", damaged[0]);
-        ensure!(storctl(cluster, &clone, 0)?.contains("has lost sectors"));
+        ensure!(cluster.storctl_exits(&clone, 0)?.contains("has lost sectors"));
 
-        storctl(cluster, &format!("snapshot rollback {good} --yes"), 0)?;
+        cluster.storctl_line(&format!("snapshot rollback {good} --yes"))?;
         check_replicas(cluster, "db1", content)?;
         wait_reported(cluster, "VOLUME_DAMAGED", "volume/db1", false)?;
-        ensure!(storctl(cluster, &format!("snapshot rollback {} --yes", damaged[0]), 4)?.contains("damaged"));
+        ensure!(
+            cluster
+                .storctl_exits(&format!("snapshot rollback {} --yes", damaged[0]), 4)?
+                .contains("damaged")
+        );
         Ok(())
     })
 }
@@ -138,7 +142,7 @@ fn a_snapshot_replica_without_a_table_is_not_trusted_and_gets_one_from_a_scrub()
         ensure!(export(cluster, "db1@a")?.0 == content, "the export differs");
         check_backup(cluster, content)?;
 
-        let summary = storctl(cluster, "volume scrub db1 --wait", 0)?;
+        let summary = cluster.storctl_exits("volume scrub db1 --wait", 0)?;
         ensure!(!summary.contains("not fully verified"), "{summary}");
         ensure!(digest(&first)? == content);
         // Now only its table can tell which is right.
@@ -158,9 +162,11 @@ fn the_only_verified_snapshot_replica_stays_until_the_other_is_verified() -> any
         flip(&first, 2)?;
         cluster.start_again(&["s1"])?;
         wait::until(wait::LONG, "s1 is back", || {
-            Ok(storctl(cluster, "replica remove db1 --node s2 --dry-run", 0).is_ok())
+            Ok(cluster
+                .storctl_line("replica remove db1 --node s2 --dry-run")
+                .is_ok())
         })?;
-        storctl(cluster, "replica remove db1 --node s2 --yes", 0)?;
+        cluster.storctl_line("replica remove db1 --node s2 --yes")?;
         wait::until(wait::LONG, "the surplus snapshot replica is deleted", || {
             Ok(!second.exists())
         })?;
@@ -174,7 +180,7 @@ fn the_last_snapshot_replica_is_read_before_the_other_is_deleted() -> anyhow::Re
     with_damage(|cluster| {
         let (content, [first, second]) = with_snapshot(cluster)?;
         flip(&first, 2)?;
-        storctl(cluster, "replica remove db1 --node s2 --yes", 0)?;
+        cluster.storctl_line("replica remove db1 --node s2 --yes")?;
         wait::until(wait::LONG, "the surplus snapshot replica is deleted", || {
             Ok(!second.exists())
         })?;
@@ -189,16 +195,14 @@ fn a_sector_in_which_snapshot_replicas_differ_is_lost_in_a_clone_until_it_is_cho
         let volume = Volume::without_checksums(cluster, "db1", SIZE, &BOTH)?;
         fill(volume, 1, 1)?;
         let content = digest(&volume.files("s1")?.0)?;
-        storctl(cluster, "snapshot create db1@a", 0)?;
-        storctl(cluster, "volume set db1 --checksums on --wait", 0)?;
+        cluster.storctl_line("snapshot create db1@a")?;
+        cluster.storctl_line("volume set db1 --checksums on --wait")?;
         flip(&snapshot_file(cluster, "db1", "a", "s1")?, 5)?;
         for (name, replicas) in [("one", 1), ("two", 2)] {
-            storctl(
-                cluster,
-                &format!("volume create {name} --from-snapshot db1@a --replicas {replicas}"),
-                0,
-            )?;
-            storctl(cluster, &format!("volume scrub {name} --wait"), 1)?;
+            cluster.storctl_line(&format!(
+                "volume create {name} --from-snapshot db1@a --replicas {replicas}"
+            ))?;
+            cluster.storctl_exits(&format!("volume scrub {name} --wait"), 1)?;
             let mut handle = Volume::of(cluster, name).attach_socket()?.open()?;
             handle.read(4 * SECTOR, &mut [0; 4096])?;
             ensure!(
@@ -206,7 +210,7 @@ fn a_sector_in_which_snapshot_replicas_differ_is_lost_in_a_clone_until_it_is_cho
                 "{name} returns the sector"
             );
         }
-        storctl(cluster, "volume scrub two --accept --prefer s2 --yes --wait", 0)?;
+        cluster.storctl_line("volume scrub two --accept --prefer s2 --yes --wait")?;
         check_replicas(cluster, "two", content)
     })
 }
@@ -227,7 +231,7 @@ fn a_clone_with_one_replica_takes_each_sector_from_the_replica_that_has_it() -> 
         let (content, [first, second]) = with_snapshot(cluster)?;
         flip(&first, 2)?;
         flip(&second, 258)?;
-        storctl(cluster, "volume create db2 --from-snapshot db1@a --replicas 1", 0)?;
+        cluster.storctl_line("volume create db2 --from-snapshot db1@a --replicas 1")?;
         check_replicas(cluster, "db2", content)
     })
 }
@@ -237,14 +241,14 @@ fn a_copy_of_a_snapshot_replica_is_no_second_witness() -> anyhow::Result<()> {
     with_damage(|cluster| {
         let volume = Volume::without_checksums(cluster, "db1", SIZE, &["s1"])?;
         fill(volume, 2, 1)?;
-        storctl(cluster, "snapshot create db1@a", 0)?;
-        storctl(cluster, "volume set db1 --checksums on --wait", 0)?;
-        storctl(cluster, "pool set sp01 --node s2 --tag for-db1", 0)?;
-        storctl(cluster, "replica add db1 --node s2", 0)?;
+        cluster.storctl_line("snapshot create db1@a")?;
+        cluster.storctl_line("volume set db1 --checksums on --wait")?;
+        cluster.storctl_line("pool set sp01 --node s2 --tag for-db1")?;
+        cluster.storctl_line("replica add db1 --node s2")?;
         wait::until(wait::LONG, "the snapshot is copied", || {
-            Ok(storctl(cluster, "snapshot list", 0)?.contains("2/2"))
+            Ok(cluster.storctl_exits("snapshot list", 0)?.contains("2/2"))
         })?;
-        let summary = storctl(cluster, "volume scrub db1 --wait", 0)?;
+        let summary = cluster.storctl_exits("volume scrub db1 --wait", 0)?;
         ensure!(
             summary.contains("2 snapshot replicas not fully verified"),
             "{summary}"
@@ -254,7 +258,7 @@ fn a_copy_of_a_snapshot_replica_is_no_second_witness() -> anyhow::Result<()> {
         target.add_to(cluster)?;
         for output in [
             export(cluster, "db1@a")?.1,
-            storctl(cluster, "backup create db1@a", 0)?,
+            cluster.storctl_exits("backup create db1@a", 0)?,
         ] {
             ensure!(output.contains("no checksum could verify"), "{output}");
         }
@@ -273,12 +277,12 @@ fn a_snapshot_of_unconfirmed_regions_is_not_confirmed_by_its_own_copy() -> anyho
         cluster.kill(&BOTH)?;
         cluster.start_again(&["s2"])?;
         handle.write(SIZE / 2, &[1; 4096])?;
-        let created = storctl(cluster, "snapshot create db1@a", 0)?;
+        let created = cluster.storctl_exits("snapshot create db1@a", 0)?;
         ensure!(created.contains("created on s2\n"), "{created}");
         flip(&snapshot_file(cluster, "db1", "a", "s2")?, 2)?;
         cluster.start_again(&["s1"])?;
         wait::until(wait::LONG, "the snapshot is copied", || {
-            Ok(storctl(cluster, "snapshot list", 0)?.contains("2/2"))
+            Ok(cluster.storctl_exits("snapshot list", 0)?.contains("2/2"))
         })?;
         // If the table had been stored before the crash, it shows the damage.
         let (status, summary, _) = cluster.storctl(&["volume", "scrub", "db1", "--wait"])?;

@@ -10,7 +10,6 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use super::{Image, PASSPHRASE, create, install_key, key_file};
-use crate::backups::storctl;
 use crate::catalogue::commands::wait_check;
 use crate::catalogue::disks_only::{add_storage, reinstall};
 use crate::catalogue::restored::restore;
@@ -23,10 +22,7 @@ fn rekey(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
         key_file(cluster, "key", PASSPHRASE)?,
         key_file(cluster, "new", NEW_PASSPHRASE)?,
     );
-    storctl(
-        cluster,
-        &format!("volume rekey db1 --key-file {old} --new-key-file {new}"),
-    )?;
+    cluster.storctl_line(&format!("volume rekey db1 --key-file {old} --new-key-file {new}"))?;
     let key = cluster
         .run(cluster.client().volume_details("db1"))?
         .wrapped_key
@@ -54,7 +50,7 @@ fn restored_catalogue_keeps_a_later_rekey() -> anyhow::Result<()> {
         image.write(&volume.attach_socket()?, 512, 4096)?;
         volume.detach(CLIENT)?;
         let backup = cluster.scratch().join("catalogue.backup");
-        storctl(cluster, &format!("controller backup {}", backup.display()))?;
+        cluster.storctl_line(&format!("controller backup {}", backup.display()))?;
         rekey(cluster, volume)?;
         install_key(cluster, CLIENT, NEW_PASSPHRASE)?;
 
@@ -83,7 +79,7 @@ fn restored_catalogue_keeps_a_later_rekey() -> anyhow::Result<()> {
             status != 0 && error.contains("volume adopt db1"),
             "{status} {error}"
         );
-        storctl(cluster, "volume adopt db1")?;
+        cluster.storctl_line("volume adopt db1")?;
         cluster.wait_node(CLIENT, NodeState::Online)?;
         image.check(&volume.attach_socket()?)?;
         volume.detach(CLIENT)
@@ -94,7 +90,7 @@ fn restored_catalogue_keeps_a_later_rekey() -> anyhow::Result<()> {
 fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let backup = cluster.scratch().join("catalogue.backup");
-        storctl(cluster, &format!("controller backup {}", backup.display()))?;
+        cluster.storctl_line(&format!("controller backup {}", backup.display()))?;
         let (volume, mut image) = (create(cluster, 512)?, Image::new());
         install_key(cluster, CLIENT, PASSPHRASE)?;
         let medium = volume.attach_socket()?;
@@ -107,7 +103,7 @@ fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
         restore(cluster, &backup)?;
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{}", before.id))?;
         cluster.wait_node(CLIENT, NodeState::Online)?;
-        storctl(cluster, &format!("volume adopt db1 --id {}", before.id))?;
+        cluster.storctl_line(&format!("volume adopt db1 --id {}", before.id))?;
         let after = cluster.run(cluster.client().volume_details("db1"))?;
         ensure!(
             (after.sector_size, &after.wrapped_key) == (512, &before.wrapped_key),
@@ -128,7 +124,7 @@ fn pools_alone_provide_the_sector_size_and_the_current_key() -> anyhow::Result<(
         install_key(cluster, CLIENT, PASSPHRASE)?;
         image.write(&volume.attach_socket()?, 512, 4096)?;
         volume.detach(CLIENT)?;
-        storctl(cluster, "volume clone db1 copy")?;
+        cluster.storctl_line("volume clone db1 copy")?;
         rekey(cluster, volume)?;
         let copy = Volume::of(cluster, "copy");
         let volumes = [
@@ -150,7 +146,7 @@ fn pools_alone_provide_the_sector_size_and_the_current_key() -> anyhow::Result<(
                 "4096",
             ])?;
             ensure!(status == 4 && error.contains("contradict"), "{status} {error}");
-            storctl(cluster, &format!("volume adopt {} --id {id}", volume.name))?;
+            cluster.storctl_line(&format!("volume adopt {} --id {id}", volume.name))?;
             install_key(cluster, CLIENT, passphrase)?;
             image.check(&volume.attach_socket()?)?;
             volume.detach(CLIENT)?;

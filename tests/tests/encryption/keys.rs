@@ -10,7 +10,7 @@ use stor_tests::volume::{Volume, attachment_spec};
 use stor_tests::{process, wait};
 
 use super::{Image, PASSPHRASE, SIZE, create, install_key, key_file, stored_key};
-use crate::backups::{Target, storctl};
+use crate::backups::Target;
 
 /// Runs a command that must exit with `status` and print `message`.
 fn expect(cluster: &Cluster, line: &str, status: i32, message: &str) -> anyhow::Result<()> {
@@ -67,7 +67,7 @@ fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
             5,
             "is not the key of",
         )?;
-        storctl(cluster, &format!("{} --dry-run", rekey(&old, &new)))?;
+        cluster.storctl_line(&format!("{} --dry-run", rekey(&old, &new)))?;
         expect(cluster, &rekey(&old, &new), 0, "clones and backups")?;
         expect(cluster, &rekey(&old, &new), 0, "nothing was changed")?;
         for with_satellite in [false, true] {
@@ -116,7 +116,7 @@ fn resync_scrub_clone_and_restore_need_no_key() -> anyhow::Result<()> {
             "backup create db1@a --remote r",
             "backup restore db1@a --remote r --as restored",
         ] {
-            storctl(cluster, line)?;
+            cluster.storctl_line(line)?;
         }
         install_key(cluster, CLIENT, PASSPHRASE)?;
         for name in ["clone", "restored"] {

@@ -16,8 +16,6 @@ use stor_tests::cluster::Cluster;
 use stor_tests::medium::Medium;
 use stor_tests::volume::Volume;
 
-use crate::backups::storctl;
-
 const SIZE: usize = 4 << 20;
 const PASSPHRASE: &str = "the passphrase of the tenant";
 /// Every write consists of this text.
@@ -48,10 +46,9 @@ fn stored_key(volume: Volume<'_>, node: &str) -> anyhow::Result<PathBuf> {
 /// Creates `db1` with two replicas and the key file `key`.
 fn create(cluster: &Cluster, sector_size: usize) -> anyhow::Result<Volume<'_>> {
     let key = key_file(cluster, "key", PASSPHRASE)?;
-    storctl(
-        cluster,
-        &format!("volume create db1 {SIZE} --sector-size {sector_size} --encrypt --key-file {key}"),
-    )?;
+    cluster.storctl_line(&format!(
+        "volume create db1 {SIZE} --sector-size {sector_size} --encrypt --key-file {key}"
+    ))?;
     Ok(Volume::of(cluster, "db1"))
 }
 
@@ -87,10 +84,7 @@ impl Image {
 
     /// Decrypts every replica with `decrypt.py`, which shares no code with Stor.
     fn check_replicas(&self, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
-        let json = storctl(
-            cluster,
-            &format!("volume describe {} -o json", volume.get()?.name),
-        )?;
+        let json = cluster.storctl_line(&format!("volume describe {} -o json", volume.get()?.name))?;
         let json: serde_json::Value = serde_json::from_str(&json)?;
         let image = cluster.scratch().join("decrypted");
         for replica in volume.wait_in_sync()?.replicas {

@@ -10,7 +10,6 @@ use stor_tests::volume::Volume;
 use stor_tests::{skip, wait};
 
 use super::{Image, PASSPHRASE, PLAINTEXT, create, install_key, stored_key};
-use crate::backups::storctl;
 
 fn secrets_of(cluster: &Cluster, volume: &str) -> anyhow::Result<Secrets> {
     let wrapped = cluster.run(cluster.client().volume_details(volume))?.wrapped_key;
@@ -34,10 +33,9 @@ fn secrets_of(cluster: &Cluster, volume: &str) -> anyhow::Result<Secrets> {
 
 fn attach_shared(cluster: &Cluster, node: &str) -> anyhow::Result<stor_tests::medium::Medium> {
     install_key(cluster, node, PASSPHRASE)?;
-    storctl(
-        cluster,
-        &format!("volume attach db1 --node {node} --shared --transport socket"),
-    )?;
+    cluster.storctl_line(&format!(
+        "volume attach db1 --node {node} --shared --transport socket"
+    ))?;
     let volume = Volume::of(cluster, "db1");
     volume.medium(&volume.attachment(node)?)
 }
@@ -60,8 +58,8 @@ fn only_the_clients_see_plaintext_or_keys() -> anyhow::Result<()> {
 
         let (remote, exported) = (cluster.scratch().join("remote"), cluster.scratch().join("image"));
         let url = format!("file://{}", remote.display());
-        storctl(cluster, &format!("remote create r {url}"))?;
-        storctl(cluster, "backup create db1@a --remote r")?;
+        cluster.storctl_line(&format!("remote create r {url}"))?;
+        cluster.storctl_line("backup create db1@a --remote r")?;
         let export = format!("backup export db1@a {} --force --from {url}", exported.display());
         let (_, _, remark) = cluster.storctl(&export.split(' ').collect::<Vec<_>>())?;
         ensure!(remark.contains("ciphertext"), "{remark}");
@@ -88,18 +86,18 @@ fn only_the_clients_see_plaintext_or_keys() -> anyhow::Result<()> {
         secrets.check_not_in("the exported backup", &fs::read(&exported)?)?;
         secrets.check_not_in(
             "the status",
-            storctl(cluster, "volume describe db1 -o json")?.as_bytes(),
+            cluster.storctl_line("volume describe db1 -o json")?.as_bytes(),
         )?;
         secrets.check_not_in("a command line", &processes.end()?.concat())?;
 
-        storctl(
-            cluster,
-            &format!("{export} --key-file {}", cluster.scratch().join("key").display()),
-        )?;
+        cluster.storctl_line(&format!(
+            "{export} --key-file {}",
+            cluster.scratch().join("key").display()
+        ))?;
         ensure!(fs::read(&exported)? == image.0, "the decrypted export differs");
 
         // The secondary is promoted, and keeps encrypting.
-        storctl(cluster, &format!("volume detach db1 --node {CLIENT}"))?;
+        cluster.storctl_line(&format!("volume detach db1 --node {CLIENT}"))?;
         image.write(&secondary, 3 << 20, 4096)?;
         image.check(&secondary)?;
         volume.detach(second)?;

@@ -104,14 +104,6 @@ pub(crate) fn can_renew(cluster: &Cluster, node: &str, peer: &Trust) -> anyhow::
     Ok(renewed.is_ok())
 }
 
-/// Runs `storctl`, which must succeed. Prints the command and its output, and returns its standard output.
-pub(crate) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(status == 0, "storctl {args:?}: {status}\n{stdout}{stderr}");
-    print!("$ storctl {}\n{stdout}{stderr}", args.join(" "));
-    Ok(stdout)
-}
-
 /// Restarts all daemons with debug logging.
 fn enable_debug_logging(cluster: &Cluster) -> anyhow::Result<()> {
     for entry in fs::read_dir(cluster.dir().join("run"))? {
@@ -189,10 +181,7 @@ fn ca_rotation_survives_faults_and_old_keys_are_rejected() -> anyhow::Result<()>
         let processes = Processes::watch();
         let (mut secrets, token) = (Secrets::default(), cluster.scratch().join("ci.token"));
         let file = token.display().to_string();
-        storctl(
-            cluster,
-            &["token", "create", "ci", "--role", "admin", "--file", &file],
-        )?;
+        cluster.storctl_ok(&["token", "create", "ci", "--role", "admin", "--file", &file])?;
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -220,13 +209,10 @@ fn ca_rotation_survives_faults_and_old_keys_are_rejected() -> anyhow::Result<()>
         let (status, _, stderr) = cluster.storctl(&["controller", "rotate-authority", "--finish"])?;
         ensure!(status == 4 && stderr.contains("token ci"), "{status} {stderr}");
         let url = format!("https://127.0.0.1:{}", cluster.port("c2")?);
-        storctl(cluster, &["token", "renew", "--url", &url, "--token-file", &file])?;
+        cluster.storctl_ok(&["token", "renew", "--url", &url, "--token-file", &file])?;
         let admin = cluster.dir().join("admin.token").display().to_string();
-        storctl(
-            cluster,
-            &["token", "renew", "--url", &url, "--token-file", &admin],
-        )?;
-        storctl(cluster, &["controller", "rotate-authority", "--finish"])?;
+        cluster.storctl_ok(&["token", "renew", "--url", &url, "--token-file", &admin])?;
+        cluster.storctl_ok(&["controller", "rotate-authority", "--finish"])?;
         writer.wait_for(100)?;
 
         // A certificate signed with the old CA's key no longer grants access.
@@ -294,7 +280,7 @@ fn rotate(cluster: &Cluster, volume: &Volume<'_>, writer: &Writer) -> anyhow::Re
     cluster.kill(&CONTROLLERS)?;
     cluster.start_again(&CONTROLLERS)?;
     cluster.start_again(&["s3"])?;
-    storctl(cluster, &["controller", "rotate-authority", "--yes"])?;
+    cluster.storctl_ok(&["controller", "rotate-authority", "--yes"])?;
     // Restart s1 to force new data connections.
     certificates::check_renewal(cluster, "s1")?;
     volume.wait_in_sync()?;
@@ -325,7 +311,7 @@ fn check_replaced_key_is_revoked(cluster: &Cluster, identity: &Path) -> anyhow::
 
 /// Checks that `controller fsck` finds nothing at first, and reports a replica whose data file is missing.
 fn check_fsck(cluster: &Cluster, volume: &Volume<'_>) -> anyhow::Result<()> {
-    storctl(cluster, &["controller", "fsck"])?;
+    cluster.storctl_ok(&["controller", "fsck"])?;
     // With a second replica, a rebuild could replace the damaged one before the check sees it.
     let single = Volume::create(cluster, "single", volume::SIZE, &["s1"])?;
     let (data, _) = single.files("s1")?;
@@ -358,7 +344,7 @@ fn check_no_secret_leaks(
     token: &Path,
     processes: Processes,
 ) -> anyhow::Result<()> {
-    storctl(cluster, &["tenant", "create", "kc1"])?;
+    cluster.storctl_ok(&["tenant", "create", "kc1"])?;
     let (status, join, _) = cluster.storctl(&["tenant", "join-token", "kc1"])?;
     ensure!(status == 0);
     let (status, api, _) = cluster.storctl(&["tenant", "token", "kc1"])?;

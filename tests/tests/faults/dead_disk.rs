@@ -9,7 +9,7 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::{create_movable_volume, storctl, wait_replicas_on};
+use super::moving::{create_movable_volume, wait_replicas_on};
 
 /// Replaces the node's pool directory with an empty one, and keeps the old directory as `dead`.
 fn lose_disk(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
@@ -54,14 +54,14 @@ fn node_with_failed_disk_is_drained() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = create_movable_volume(cluster)?;
         let history = volume.fill_and_detach(256)?;
-        storctl(cluster, &["snapshot", "create", "db1@a"])?;
+        cluster.storctl_ok(&["snapshot", "create", "db1@a"])?;
         restart_without_disk(cluster, "s1")?;
-        storctl(cluster, &["node", "drain", "s1"])?;
+        cluster.storctl_ok(&["node", "drain", "s1"])?;
         wait_replicas_on(&volume, &["s2", "s3"])?;
         wait_snapshot_on(cluster, &["s2", "s3"])?;
         volume.verify_replicas(&history)?;
         // Replacing the disk also clears the cleanup that was still pending on the old one.
-        storctl(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
+        cluster.storctl_ok(&["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         cluster.wait_healthy()
     })
 }
@@ -71,14 +71,14 @@ fn replicas_on_failed_disk_are_rebuilt_automatically() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = create_movable_volume(cluster)?;
         let history = volume.fill_and_detach(256)?;
-        storctl(cluster, &["snapshot", "create", "db1@a"])?;
+        cluster.storctl_ok(&["snapshot", "create", "db1@a"])?;
         restart_without_disk(cluster, "s1")?;
         cluster.kill(&["c1"])?;
         cluster.start_one("c1", &[("STOR_REPLACE_AFTER", "1")])?;
         wait_replicas_on(&volume, &["s2", "s3"])?;
         wait_snapshot_on(cluster, &["s2", "s3"])?;
         volume.verify_replicas(&history)?;
-        storctl(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
+        cluster.storctl_ok(&["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         cluster.wait_healthy()
     })
 }
@@ -89,7 +89,7 @@ fn pool_replace_needs_no_spare_node_or_restart() -> anyhow::Result<()> {
         let all = ["s1", "s2", "s3"];
         let idle = Volume::create(cluster, "db1", SIZE, &all)?;
         let history = idle.fill_and_detach(256)?;
-        storctl(cluster, &["snapshot", "create", "db1@a"])?;
+        cluster.storctl_ok(&["snapshot", "create", "db1@a"])?;
         let used = Volume::create(cluster, "db2", SIZE, &all)?;
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -103,9 +103,9 @@ fn pool_replace_needs_no_spare_node_or_restart() -> anyhow::Result<()> {
 
         lose_disk(cluster, "s1")?;
         wait_pool(cluster, "s1", PoolState::Failed)?;
-        let plan = storctl(cluster, &[&replace[..], &["--dry-run"]].concat())?;
+        let plan = cluster.storctl_ok(&[&replace[..], &["--dry-run"]].concat())?;
         ensure!(plan.contains("would rebuild the replica of volume db2"), "{plan}");
-        storctl(cluster, &replace)?;
+        cluster.storctl_ok(&replace)?;
         wait_replicas_on(&idle, &all)?;
         wait_replicas_on(&used, &all)?;
         wait_snapshot_on(cluster, &all)?;

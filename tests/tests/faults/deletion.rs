@@ -6,15 +6,9 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use serde_json::Value;
 use stor_api::objects::NodeState;
-use stor_tests::cluster::{self, Cluster};
+use stor_tests::cluster;
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
-
-fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<(i32, String, String)> {
-    let (exit, out, stderr) = cluster.storctl(args)?;
-    println!("storctl {}: {exit}\n{out}{stderr}", args.join(" "));
-    Ok((exit, out, stderr))
-}
 
 /// The path of the replica's data file on `node`. Fails if the file does not exist.
 fn existing_data_file(volume: &Volume<'_>, node: &str) -> anyhow::Result<PathBuf> {
@@ -51,19 +45,16 @@ fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Res
         cluster.kill(&["s2"])?;
         cluster.wait_node("s2", NodeState::Offline)?;
 
-        let (exit, out, stderr) = storctl(
-            cluster,
-            &[
-                "volume",
-                "delete",
-                "db1",
-                "--yes",
-                "--timeout",
-                "3s",
-                "-o",
-                "json",
-            ],
-        )?;
+        let (exit, out, stderr) = cluster.storctl(&[
+            "volume",
+            "delete",
+            "db1",
+            "--yes",
+            "--timeout",
+            "3s",
+            "-o",
+            "json",
+        ])?;
         let problem: Value = serde_json::from_str(&stderr)?;
         ensure!(exit == 7 && out.is_empty(), "exit status {exit}: {out}");
         ensure!(problem["exit_status"] == 7, "{problem}");
@@ -77,16 +68,14 @@ fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Res
                 .is_some_and(|text| text.contains("--force")),
             "{problem}"
         );
-        let (_, status, _) = storctl(cluster, &["status"])?;
+        let (_, status, _) = cluster.storctl(&["status"])?;
         ensure!(
             status.contains("VOLUME_DELETING") && status.contains("node s2 is not connected"),
             "{status}"
         );
 
-        let (exit, out, stderr) = storctl(
-            cluster,
-            &["volume", "delete", "db1", "--force", "--yes", "-o", "json"],
-        )?;
+        let (exit, out, stderr) =
+            cluster.storctl(&["volume", "delete", "db1", "--force", "--yes", "-o", "json"])?;
         ensure!(exit == 0, "exit status {exit}: {stderr}");
         let done: Value = serde_json::from_str(&out)?;
         let pending = done["left_behind"].as_array().cloned().unwrap_or_default();
@@ -129,21 +118,21 @@ fn force_deleting_offline_node_drops_its_pending_cleanup() -> anyhow::Result<()>
         let file = existing_data_file(&volume, "s2")?;
         cluster.kill(&["s2"])?;
         cluster.wait_node("s2", NodeState::Offline)?;
-        let (exit, _, stderr) = storctl(cluster, &["node", "delete", "s2", "--force"])?;
+        let (exit, _, stderr) = cluster.storctl(&["node", "delete", "s2", "--force"])?;
         ensure!(
             exit == 4 && stderr.contains("it holds 1 replica"),
             "exit status {exit}: {stderr}"
         );
-        let (exit, out, _) = storctl(cluster, &["volume", "delete", "db1", "--force", "--yes"])?;
+        let (exit, out, _) = cluster.storctl(&["volume", "delete", "db1", "--force", "--yes"])?;
         ensure!(
             exit == 0 && out.contains("these replicas remain"),
             "exit status {exit}: {out}"
         );
-        let (exit, _, stderr) = storctl(cluster, &["node", "delete", "s2"])?;
+        let (exit, _, stderr) = cluster.storctl(&["node", "delete", "s2"])?;
         ensure!(exit == 4, "exit status {exit}: {stderr}");
-        let (exit, _, stderr) = storctl(cluster, &["node", "delete", "s2", "--force"])?;
+        let (exit, _, stderr) = cluster.storctl(&["node", "delete", "s2", "--force"])?;
         ensure!(exit == 0, "exit status {exit}: {stderr}");
-        let (_, status, _) = storctl(cluster, &["status"])?;
+        let (_, status, _) = cluster.storctl(&["status"])?;
         ensure!(
             !status.contains("LEFT_BEHIND") && status.contains("2 of 2 nodes online"),
             "{status}"

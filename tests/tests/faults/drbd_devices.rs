@@ -26,15 +26,11 @@ fn with_fuse(test: impl FnOnce(&Cluster) -> anyhow::Result<()>) -> anyhow::Resul
     })
 }
 
-fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(status == 0, "storctl {args:?}: {stderr}");
-    Ok(stdout)
-}
-
 fn set(cluster: &Cluster, volume: Volume<'_>, key: &str, value: &str) -> anyhow::Result<()> {
     let property = format!("stor/{key}={value}");
-    storctl(cluster, &["volume", "set", volume.name, "--property", &property]).map(drop)
+    cluster
+        .storctl_ok(&["volume", "set", volume.name, "--property", &property])
+        .map(drop)
 }
 
 /// Creates a volume whose DRBD name is its name in upper case.
@@ -72,7 +68,7 @@ fn is_gone(link: &Path) -> bool {
 
 fn wait_use(cluster: &Cluster, volume: Volume<'_>, open: &[&str], idle: &[&str]) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("open on {open:?}, idle on {idle:?}"), || {
-        let shown = storctl(cluster, &["volume", "show", volume.name, "-o", "json"])?;
+        let shown = cluster.storctl_ok(&["volume", "show", volume.name, "-o", "json"])?;
         let shown: serde_json::Value = serde_json::from_str(&shown)?;
         let nodes = |key: &str| shown[key].as_array().cloned().unwrap_or_default();
         let found = (nodes("open_on"), nodes("idle_on"));
@@ -254,7 +250,7 @@ fn failed_mkfs_is_reported_and_leaves_no_writable_blank_volume() -> anyhow::Resu
             Ok(volume)
         };
         let expanded = too_small("db1")?;
-        storctl(cluster, &["volume", "resize", "db1", "300Mi"])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", "300Mi"])?;
         wait_linked(expanded, NODE, &link(cluster, "DB1"))?;
         ensure!(probe(&link(cluster, "DB1"), "TYPE")? == "xfs");
         expanded.detach(NODE)?;

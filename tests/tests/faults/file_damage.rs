@@ -82,7 +82,7 @@ fn damaged_replica_is_rebuilt_without_a_spare_node() -> anyhow::Result<()> {
     ];
     cluster::with(|cluster| {
         cluster.expect_damage()?;
-        super::moving::storctl(cluster, &["node", "cordon", "s3"])?;
+        cluster.storctl_ok(&["node", "cordon", "s3"])?;
         for (name, while_down, damage) in cases {
             let volume = Volume::create(cluster, name, SIZE, &["s1", "s2"])?;
             let (mut history, (data, meta)) = (volume.fill_and_detach(64)?, volume.files("s1")?);
@@ -132,11 +132,8 @@ fn dead_file_system_is_unmounted_and_mounted_again_without_a_restart() -> anyhow
         let mount = || succeeds("mount", &["-o", "loop", image.to_str().unwrap()], &dir);
         ensure!(succeeds("mkfs.xfs", &["-q"], &image)? && mount()?);
         let test = || {
-            crate::backups::storctl(
-                cluster,
-                &format!("pool create p --node s1 --dir {}", dir.display()),
-            )?;
-            crate::backups::storctl(cluster, "volume create db1 8Mi --pool p --replicas 1")?;
+            cluster.storctl_line(&format!("pool create p --node s1 --dir {}", dir.display()))?;
+            cluster.storctl_line("volume create db1 8Mi --pool p --replicas 1")?;
             let volume = Volume::of(cluster, "db1");
             let mut history = volume.fill_and_detach(64)?;
             ensure!(succeeds("xfs_io", &["-x", "-c", "shutdown"], &dir)?);
@@ -150,8 +147,8 @@ fn dead_file_system_is_unmounted_and_mounted_again_without_a_restart() -> anyhow
             cluster.wait_healthy()?;
             volume.verify(&volume.attach_socket()?, &mut history)?;
             volume.detach(CLIENT)?;
-            crate::backups::storctl(cluster, "volume delete db1 --yes")?;
-            crate::backups::storctl(cluster, "pool delete p --node s1 --yes").map(drop)
+            cluster.storctl_line("volume delete db1 --yes")?;
+            cluster.storctl_line("pool delete p --node s1 --yes").map(drop)
         };
         let result = test();
         succeeds("umount", &["-l"], &dir)?;

@@ -12,7 +12,6 @@ use stor_tests::{process, skip, wait};
 
 use super::engine::kill_engine;
 use super::sharing::{self, OTHER};
-use crate::backups::storctl;
 
 const BUILD_VAR: &str = "STOR_TEST_BUILD_ID";
 const NEW_BUILD: (&str, &str) = (BUILD_VAR, "new");
@@ -34,7 +33,7 @@ fn restart_outdating(
         volume.name
     );
     wait::until(wait::LONG, "the engine is outdated", || {
-        Ok(storctl(cluster, &command)?.contains(volume.name))
+        Ok(cluster.storctl_line(&command)?.contains(volume.name))
     })?;
     volume.wait_attached(node).map(drop)
 }
@@ -68,7 +67,7 @@ pub(crate) fn check_upgrade_and_rollback(
     restart_outdating(cluster, volume, CLIENT, &[NEW_BUILD])?;
     for (command, is_new) in [(UPGRADE, true), (ROLLBACK, false), (UPGRADE, true)] {
         writer.wait_for(REQUESTS_PER_STEP)?;
-        storctl(cluster, command)?;
+        cluster.storctl_line(command)?;
         ensure!(runs_new_build(volume, CLIENT)? == is_new, "after `{command}`");
         writer.wait_for(REQUESTS_PER_STEP)?;
         println!("{transport}, {command}: longest wait {:?}", writer.max_latency());
@@ -104,10 +103,7 @@ fn socket_clients_of_an_encrypted_volume_stay_connected() -> anyhow::Result<()> 
         fs::create_dir_all(key.parent().unwrap())?;
         fs::write(&key, "the passphrase of the volume")?;
         let (size, path) = (volume::SIZE, key.display());
-        storctl(
-            cluster,
-            &format!("volume create db1 {size} --encrypt --key-file {path}"),
-        )?;
+        cluster.storctl_line(&format!("volume create db1 {size} --encrypt --key-file {path}"))?;
         check_upgrade_and_rollback(cluster, Volume::of(cluster, "db1"), "socket")
     })
 }
@@ -129,7 +125,7 @@ fn writers_of_a_shared_volume_stay_connected() -> anyhow::Result<()> {
             writers.push((node, medium, writer));
         }
         for (command, is_new) in [(UPGRADE, true), (ROLLBACK, false)] {
-            storctl(cluster, command)?;
+            cluster.storctl_line(command)?;
             for (node, _, writer) in &writers {
                 ensure!(
                     runs_new_build(volume, node)? == is_new,
@@ -192,13 +188,13 @@ fn crash_at_every_step(cluster: &Cluster, volume: Volume<'_>, writer: &Writer) -
     ] {
         let satellite = cluster.pid(CLIENT).context("the satellite is not running")?;
         cluster.crash_at(CLIENT, point)?;
-        storctl(cluster, &format!("{UPGRADE} --no-wait"))?;
+        cluster.storctl_line(&format!("{UPGRADE} --no-wait"))?;
         wait::until(wait::LONG, point, || Ok(process::has_exited(satellite)))?;
         cluster.start_one(CLIENT, &[NEW_BUILD])?;
-        storctl(cluster, UPGRADE)?;
+        cluster.storctl_line(UPGRADE)?;
         ensure!(runs_new_build(volume, CLIENT)?, "{point}");
         writer.wait_for(REQUESTS_PER_STEP)?;
-        storctl(cluster, ROLLBACK)?;
+        cluster.storctl_line(ROLLBACK)?;
         ensure!(!runs_new_build(volume, CLIENT)?, "{point}");
     }
     Ok(())
@@ -239,7 +235,7 @@ fn handover_does_not_begin_without_a_controller() -> anyhow::Result<()> {
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         restart_outdating(cluster, volume, CLIENT, &[NEW_BUILD])?;
         let engine = volume.engine(CLIENT)?;
-        let begin = || storctl(cluster, &format!("{UPGRADE} --no-wait")).map(drop);
+        let begin = || cluster.storctl_line(&format!("{UPGRADE} --no-wait")).map(drop);
         cluster.pause_at(CLIENT, "handover-checked", begin, || {
             cluster.kill(cluster.controllers())
         })?;

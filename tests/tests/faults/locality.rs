@@ -6,8 +6,6 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::storctl;
-
 /// Waits until `node` has accepted a connection on its data socket.
 fn wait_for_local_connection(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     let directory = cluster.dir().join(node).display().to_string();
@@ -23,7 +21,7 @@ fn wait_for_local_connection(cluster: &Cluster, node: &str) -> anyhow::Result<()
 #[test]
 fn replica_follows_the_writer() -> anyhow::Result<()> {
     let cluster = &Cluster::start(Setup::ONE_CONTROLLER.with_timeouts("locality-delay=1"))?;
-    let run = |line: &str| storctl(cluster, &line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| cluster.storctl_line(line);
     let shown = || run("volume describe v1");
     run("node cordon s3")?;
     run("class create near --locality best-effort")?;

@@ -13,7 +13,6 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::ca_rotation::storctl;
 use super::controllers::generate_commands;
 
 /// The names of all controllers that the test ever creates.
@@ -50,14 +49,14 @@ fn add(cluster: &Cluster, name: &str, ports: &Ports) -> anyhow::Result<()> {
     let location = location_args(cluster, name, ports)?;
     let mut words = vec!["controller", "add", name];
     words.extend(location.iter().map(String::as_str));
-    storctl(cluster, &words)?;
+    cluster.storctl_ok(&words)?;
     start(cluster, name)
 }
 
 /// Like [`add`], but with a join token, as when `storctl` runs on a different machine than the new
 /// controller.
 fn join(cluster: &Cluster, name: &str, ports: &Ports) -> anyhow::Result<()> {
-    let token = storctl(cluster, &["controller", "token", name])?;
+    let token = cluster.storctl_ok(&["controller", "token", name])?;
     let seed = format!("https://127.0.0.1:{}", cluster.peer_port("c1")?);
     let output = Command::new(cluster.program("stor-controller"))
         .args(["join", "--name", name, "--seed", &seed])
@@ -99,12 +98,12 @@ fn lose(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
 
 /// Removes a running controller and then stops it, as the command instructs.
 fn remove(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    storctl(cluster, &["controller", "remove", name, "--yes"])?;
+    cluster.storctl_ok(&["controller", "remove", name, "--yes"])?;
     cluster.terminate(name)
 }
 
 fn transfer_leader(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    storctl(cluster, &["controller", "transfer-leader", name])?;
+    cluster.storctl_ok(&["controller", "transfer-leader", name])?;
     let leader = cluster.leader()?;
     ensure!(leader == name, "the leader is {leader}");
     Ok(())
@@ -140,7 +139,7 @@ fn controller_membership_changes_while_volumes_are_in_use() -> anyhow::Result<()
         lose(cluster, &["c2", "c3"])?;
         check_progress("two controllers lost")?;
         for name in ["c2", "c3"] {
-            storctl(cluster, &["controller", "remove", name, "--yes"])?;
+            cluster.storctl_ok(&["controller", "remove", name, "--yes"])?;
         }
         add(cluster, "c6", &ports)?;
         add(cluster, "c7", &ports)?;

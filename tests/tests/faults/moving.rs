@@ -10,19 +10,10 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
-pub(super) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(status == 0, "storctl {args:?}: {status}: {stdout}{stderr}");
-    Ok(stdout)
-}
-
 /// Creates a volume on s1 and s2 that may also be placed on s3.
 pub(super) fn create_movable_volume(cluster: &Cluster) -> anyhow::Result<Volume<'_>> {
     let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
-    storctl(
-        cluster,
-        &["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"],
-    )?;
+    cluster.storctl_ok(&["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"])?;
     Ok(volume)
 }
 
@@ -68,13 +59,13 @@ fn replica_move_completes_after_target_and_leader_crash() -> anyhow::Result<()> 
             "s3",
             "--no-wait",
         ];
-        storctl(cluster, &args)?;
+        cluster.storctl_ok(&args)?;
         // The move must resume from whichever step it has reached.
         cluster.kill(&["s3"])?;
         let leader = cluster.leader()?;
         cluster.kill(&[&leader])?;
         writer.wait_for(100)?;
-        storctl(cluster, &["replica", "list", "db1"])?;
+        cluster.storctl_ok(&["replica", "list", "db1"])?;
         cluster.start_again(&["s3", &leader])?;
         wait_replicas_on(&volume, &["s2", "s3"])?;
         wait_files_deleted(cluster, &volume, "s1")?;
@@ -90,14 +81,14 @@ fn node_is_drained_and_used_again() -> anyhow::Result<()> {
         let used = create_movable_volume(cluster)?;
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
-        storctl(cluster, &["volume", "create", "idle", "16Mi", "--replicas", "2"])?;
+        cluster.storctl_ok(&["volume", "create", "idle", "16Mi", "--replicas", "2"])?;
         writer.wait_for(200)?;
-        let plan = storctl(cluster, &["node", "drain", "s1", "--dry-run"])?;
+        let plan = cluster.storctl_ok(&["node", "drain", "s1", "--dry-run"])?;
         ensure!(
             plan.contains("move the replica of volume db1 from s1 to s3"),
             "{plan}"
         );
-        storctl(cluster, &["node", "drain", "s1"])?;
+        cluster.storctl_ok(&["node", "drain", "s1"])?;
         wait_replicas_on(&used, &["s2", "s3"])?;
         wait_files_deleted(cluster, &used, "s1")?;
         // No new replica is placed on the drained node, and the error gives the reason.
@@ -107,8 +98,8 @@ fn node_is_drained_and_used_again() -> anyhow::Result<()> {
             status != 0 && stderr.contains("being drained"),
             "{stdout}{stderr}"
         );
-        storctl(cluster, &["node", "undrain", "s1"])?;
-        storctl(cluster, &["volume", "create", "x3", "16Mi", "--replicas", "3"])?;
+        cluster.storctl_ok(&["node", "undrain", "s1"])?;
+        cluster.storctl_ok(&["volume", "create", "x3", "16Mi", "--replicas", "3"])?;
         used.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
@@ -143,7 +134,7 @@ fn replicas_of_lost_node_are_rebuilt() -> anyhow::Result<()> {
         writer.wait_for(200)?;
 
         // Replicas are also rebuilt automatically once a node has been offline for the configured time.
-        storctl(cluster, &["node", "undrain", "s1"])?;
+        cluster.storctl_ok(&["node", "undrain", "s1"])?;
         cluster.kill(&CONTROLLERS)?;
         for controller in CONTROLLERS {
             cluster.start_one(controller, &[("STOR_REPLACE_AFTER", "1")])?;
@@ -162,7 +153,7 @@ fn replicas_of_lost_node_are_rebuilt() -> anyhow::Result<()> {
 fn replica_of_detached_volume_moves_and_stays_sparse() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = create_movable_volume(cluster)?;
-        storctl(cluster, &["replica", "move", "db1", "--from", "s2", "--to", "s3"])?;
+        cluster.storctl_ok(&["replica", "move", "db1", "--from", "s2", "--to", "s3"])?;
         wait_replicas_on(&volume, &["s1", "s3"])?;
         let allocated = |node| -> anyhow::Result<u64> {
             let (data, _) = volume.files(node)?;
@@ -191,21 +182,21 @@ fn resize_completes_after_node_engine_and_leader_crash() -> anyhow::Result<()> {
         let larger = volume::SIZE * 2;
         let size = larger.to_string();
         cluster.kill(&["s2"])?;
-        storctl(cluster, &["volume", "resize", "db1", &size, "--no-wait"])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &size, "--no-wait"])?;
         let (leader, engine) = (cluster.leader()?, volume.engine(CLIENT)?);
         cluster.kill(&[&leader])?;
         process::kill(engine, &cluster.dir())?;
         cluster.start_again(&[&leader, "s2"])?;
-        storctl(cluster, &["volume", "resize", "db1", &size])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &size])?;
         volume.wait_in_sync()?;
         writer.wait_for(100)?;
         // Now nothing delays the resize, so the engine is killed while the replicas grow or while it is
         // notified.
         let larger = larger * 2;
         let size = larger.to_string();
-        storctl(cluster, &["volume", "resize", "db1", &size, "--no-wait"])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &size, "--no-wait"])?;
         process::kill(volume.engine(CLIENT)?, &cluster.dir())?;
-        storctl(cluster, &["volume", "resize", "db1", &size])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &size])?;
         writer.wait_for(100)?;
         ensure!(writer.reconnects() > 0, "no client had to reconnect");
         volume.wait_in_sync()?;

@@ -9,27 +9,25 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::storctl;
-
 #[test]
 fn rebalance_fills_empty_node_across_controller_restart() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let planned = || -> anyhow::Result<usize> {
             let plan: Plan =
-                serde_json::from_str(&storctl(cluster, &["rebalance", "--dry-run", "-o", "json"])?)?;
+                serde_json::from_str(&cluster.storctl_ok(&["rebalance", "--dry-run", "-o", "json"])?)?;
             Ok(plan.steps.len())
         };
-        storctl(cluster, &["node", "drain", "s3"])?;
-        storctl(cluster, &["volume", "create", "v1", "2Gi"])?;
+        cluster.storctl_ok(&["node", "drain", "s3"])?;
+        cluster.storctl_ok(&["volume", "create", "v1", "2Gi"])?;
         let names = ["v2", "v3"];
         let mut histories = Vec::new();
         for name in names {
             // The volumes are large enough that the data written here does not change their weight.
-            storctl(cluster, &["volume", "create", name, "2Gi"])?;
+            cluster.storctl_ok(&["volume", "create", name, "2Gi"])?;
             histories.push(Volume::of(cluster, name).fill_and_detach(64)?);
         }
         ensure!(planned()? == 0, "a move to a drained node is planned");
-        storctl(cluster, &["node", "undrain", "s3"])?;
+        cluster.storctl_ok(&["node", "undrain", "s3"])?;
         ensure!(planned()? == 2);
         let (status, _, stderr) = cluster.storctl(&["rebalance", "--max-moves", "0"])?;
         ensure!(
@@ -40,7 +38,7 @@ fn rebalance_fills_empty_node_across_controller_restart() -> anyhow::Result<()> 
         let used = Volume::of(cluster, "v1");
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
-        storctl(cluster, &["rebalance", "--max-moves", "1", "--no-wait"])?;
+        cluster.storctl_ok(&["rebalance", "--max-moves", "1", "--no-wait"])?;
         cluster.kill(&["c1"])?;
         cluster.start_again(&["c1"])?;
         cluster.leader()?;
@@ -57,7 +55,7 @@ fn rebalance_fills_empty_node_across_controller_restart() -> anyhow::Result<()> 
         })?;
         let pools = cluster.run(cluster.client().pools())?;
         ensure!(pools.iter().all(|pool| pool.replicas == 2), "{pools:?}");
-        let again: Rebalance = serde_json::from_str(&storctl(cluster, &["rebalance", "-o", "json"])?)?;
+        let again: Rebalance = serde_json::from_str(&cluster.storctl_ok(&["rebalance", "-o", "json"])?)?;
         ensure!(!again.running && again.planned.is_empty(), "{again:?}");
 
         used.verify(&medium, &mut writer.stop()?)?;

@@ -10,7 +10,7 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{reflink, skip, wait};
 
-use super::moving::{create_movable_volume, storctl};
+use super::moving::create_movable_volume;
 
 #[test]
 fn size_beyond_ext4_limit_is_rejected() -> anyhow::Result<()> {
@@ -23,13 +23,10 @@ fn size_beyond_ext4_limit_is_rejected() -> anyhow::Result<()> {
         reflink::EXT4.mount_with_size(dir, 64 << 30)
     })?;
     for node in STORAGE {
-        storctl(
-            &cluster,
-            &["pool", "set", POOL, "--node", node, "--overprovision", "1000"],
-        )?;
+        cluster.storctl_ok(&["pool", "set", POOL, "--node", node, "--overprovision", "1000"])?;
     }
     let volume = Volume::create(&cluster, "db1", SIZE, &["s1", "s2"])?;
-    storctl(&cluster, &["snapshot", "create", "db1@a"])?;
+    cluster.storctl_ok(&["snapshot", "create", "db1@a"])?;
     for line in [
         "volume resize db1 16Ti",
         "volume create db2 16Ti",
@@ -43,7 +40,7 @@ fn size_beyond_ext4_limit_is_rejected() -> anyhow::Result<()> {
         );
     }
     ensure!(volume.get()?.growing_to_bytes.is_none());
-    storctl(&cluster, &["volume", "resize", "db1", "1Gi"]).map(drop)
+    cluster.storctl_ok(&["volume", "resize", "db1", "1Gi"]).map(drop)
 }
 
 #[test]
@@ -54,27 +51,21 @@ fn resize_is_cancelled_after_one_replica_has_grown() -> anyhow::Result<()> {
         cluster.kill(&["s2"])?;
         cluster.wait_node("s2", NodeState::Offline)?;
         let huge = 64 * SIZE;
-        storctl(
-            cluster,
-            &["volume", "resize", "db1", &huge.to_string(), "--no-wait"],
-        )?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &huge.to_string(), "--no-wait"])?;
         let (grown, _) = volume.files("s1")?;
         wait::until(wait::LONG, "s1 has grown", || {
             Ok(fs::metadata(&grown)?.len() == huge)
         })?;
-        storctl(
-            cluster,
-            &["volume", "resize", "db1", &(huge / 2).to_string(), "--no-wait"],
-        )?;
+        cluster.storctl_ok(&["volume", "resize", "db1", &(huge / 2).to_string(), "--no-wait"])?;
         ensure!(volume.get()?.growing_to_bytes == Some(huge / 2));
-        storctl(cluster, &["volume", "resize", "db1", "--cancel"])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", "--cancel"])?;
         cluster.start_again(&["s2"])?;
         let info = volume.wait_in_sync()?;
         ensure!(
             (info.size_bytes, info.growing_to_bytes) == (SIZE, None),
             "{info:?}"
         );
-        storctl(cluster, &["controller", "fsck"])?;
+        cluster.storctl_ok(&["controller", "fsck"])?;
 
         // Replicas of different sizes resync in both directions, and the volume can still grow.
         let medium = volume.attach_socket()?;
@@ -84,7 +75,7 @@ fn resize_is_cancelled_after_one_replica_has_grown() -> anyhow::Result<()> {
             volume.wait_membership(node, false)?;
             writer.wait_for(100)?;
             if node == "s1" {
-                storctl(cluster, &["volume", "resize", "db1", &(2 * SIZE).to_string()])?;
+                cluster.storctl_ok(&["volume", "resize", "db1", &(2 * SIZE).to_string()])?;
                 wait::that(wait::LONG, "a write to the added range succeeds", || {
                     let written = medium.open()?.write(2 * SIZE - 4096, &[7; 4096]);
                     Ok(written.map_err(|error| error.to_string()))

@@ -9,7 +9,6 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::storctl;
 use super::stalls::on_machines;
 
 /// The writer's requests take about 300 ms at this rate.
@@ -56,7 +55,7 @@ fn slow_replica_is_excluded_until_it_recovers() -> anyhow::Result<()> {
                 .remedy
                 .contains("storctl replica resync db1"))
         })?;
-        let description = storctl(cluster, &["volume", "describe", "db1"])?;
+        let description = cluster.storctl_ok(&["volume", "describe", "db1"])?;
         println!("{description}");
         ensure!(description.contains("slow)"));
         cluster.network()?.throttle(&machine_of("s2"), None)?;

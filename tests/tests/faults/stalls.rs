@@ -143,12 +143,7 @@ fn replica_behind_dropped_link_is_ejected() -> anyhow::Result<()> {
 #[test]
 fn silence_timeout_of_a_class_reaches_an_attached_volume() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        let storctl = |command: &str| {
-            let (code, _, stderr) = cluster.storctl(&command.split(' ').collect::<Vec<_>>())?;
-            ensure!(code == 0, "{stderr}");
-            Ok(())
-        };
-        storctl("class create patient --silence-timeout=30s --request-timeout=2m")?;
+        cluster.storctl_line("class create patient --silence-timeout=30s --request-timeout=2m")?;
         let volume = Volume::create_with(cluster, "db1", volume::SIZE, &["s1", "s2"], |request| {
             request.class = Some("patient".to_owned());
         })?;
@@ -159,7 +154,7 @@ fn silence_timeout_of_a_class_reaches_an_attached_volume() -> anyhow::Result<()>
         process::pause(hanging, &cluster.dir())?;
         std::thread::sleep(Duration::from_secs(2));
         writer.check_suspended(Duration::from_secs(2))?;
-        storctl("class set patient --silence-timeout=")?;
+        cluster.storctl_line("class set patient --silence-timeout=")?;
         writer.wait_for(200)?;
         println!(
             "timeout lowered after 4 s: longest wait {:?}",
@@ -177,7 +172,7 @@ fn delayed_resync_is_reported_and_started_on_request() -> anyhow::Result<()> {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
-        let resync = || super::moving::storctl(cluster, &["replica", "resync", "db1"]);
+        let resync = || cluster.storctl_ok(&["replica", "resync", "db1"]);
         let flap = || {
             cluster.kill(&["s1"])?;
             volume.wait_membership("s1", false)?;

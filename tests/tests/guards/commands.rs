@@ -4,19 +4,19 @@ use anyhow::ensure;
 use stor_tests::cluster::{self, CLIENT};
 use stor_tests::volume::Volume;
 
-use super::{MIB, ready_snapshots, refused, storctl};
+use super::{MIB, ready_snapshots, refused};
 
 #[test]
 fn refused_deletion_keeps_volume_and_snapshots() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
         volume.attach_socket()?;
-        storctl(cluster, "snapshot create db1@a")?;
+        cluster.storctl_line("snapshot create db1@a")?;
         refused(cluster, "volume delete db1 --snapshots", "attached")?;
         refused(cluster, "volume delete db1 --snapshots --force", "attached")?;
         volume.detach(CLIENT)?;
 
-        storctl(cluster, "volume set db1 --protect")?;
+        cluster.storctl_line("volume set db1 --protect")?;
         for options in [
             "",
             " --force",
@@ -38,10 +38,10 @@ fn refused_deletion_keeps_volume_and_snapshots() -> anyhow::Result<()> {
         cluster.start_again(&["s2"])?;
         ensure!(ready_snapshots(cluster, "db1")? == ["a"]);
 
-        storctl(cluster, "volume set db1 --no-protect")?;
-        storctl(cluster, "volume delete db1 --snapshots --yes")?;
-        ensure!(storctl(cluster, "snapshot list -o name")?.is_empty());
-        ensure!(storctl(cluster, "volume list -o name")?.is_empty());
+        cluster.storctl_line("volume set db1 --no-protect")?;
+        cluster.storctl_line("volume delete db1 --snapshots --yes")?;
+        ensure!(cluster.storctl_line("snapshot list -o name")?.is_empty());
+        ensure!(cluster.storctl_line("volume list -o name")?.is_empty());
         Ok(())
     })
 }
@@ -57,8 +57,8 @@ fn repeated_create_says_that_nothing_was_done() -> anyhow::Result<()> {
             "snapshot restore db1@a db2",
             "volume clone db1 db3",
         ] {
-            let first = storctl(cluster, &format!("{line} --if-exists fail"))?;
-            let second = storctl(cluster, line)?;
+            let first = cluster.storctl_line(&format!("{line} --if-exists fail"))?;
+            let second = cluster.storctl_line(line)?;
             ensure!(
                 first.contains("created") && !second.contains("created"),
                 "{first}{second}"
@@ -69,13 +69,13 @@ fn repeated_create_says_that_nothing_was_done() -> anyhow::Result<()> {
             );
             refused(cluster, &format!("{line} --if-exists fail"), "already exists")?;
         }
-        storctl(cluster, "snapshot create db2")?;
-        storctl(cluster, "snapshot create db2")?;
+        cluster.storctl_line("snapshot create db2")?;
+        cluster.storctl_line("snapshot create db2")?;
         ensure!(ready_snapshots(cluster, "db2")?.len() == 2);
 
-        storctl(cluster, "volume resize db1 8Mi")?;
-        storctl(cluster, "volume create db1 4Mi")?;
-        storctl(cluster, "volume create db1 8Mi")?;
+        cluster.storctl_line("volume resize db1 8Mi")?;
+        cluster.storctl_line("volume create db1 4Mi")?;
+        cluster.storctl_line("volume create db1 8Mi")?;
         refused(cluster, "volume create db1 6Mi", "its size is 8.0 MiB")
     })
 }
@@ -83,14 +83,14 @@ fn repeated_create_says_that_nothing_was_done() -> anyhow::Result<()> {
 #[test]
 fn class_change_keeps_a_minimum_that_was_set_later() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        storctl(cluster, "class create two --replicas 2")?;
-        storctl(cluster, "class create one --replicas 1")?;
+        cluster.storctl_line("class create two --replicas 2")?;
+        cluster.storctl_line("class create one --replicas 1")?;
         let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
-        storctl(cluster, "volume set db1 --min-in-sync 2")?;
-        storctl(cluster, "volume set db1 --class two")?;
+        cluster.storctl_line("volume set db1 --min-in-sync 2")?;
+        cluster.storctl_line("volume set db1 --class two")?;
         ensure!(volume.get()?.min_in_sync == 2);
         refused(cluster, "volume set db1 --class one", "--min-in-sync 1")?;
-        storctl(cluster, "volume set db1 --class one --min-in-sync 1")?;
+        cluster.storctl_line("volume set db1 --class one --min-in-sync 1")?;
         ensure!(volume.get()?.replicas.len() == 1);
         Ok(())
     })

@@ -8,7 +8,7 @@ use stor_api::objects::{PoolState, VolumeState};
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::volume::Volume;
 
-use super::{MIB, fill, refused, storctl};
+use super::{MIB, fill, refused};
 use crate::backups::Target;
 use crate::faults::dead_disk::wait_pool;
 
@@ -23,8 +23,8 @@ fn backup_survives_the_deletion_of_another_while_the_remote_lists_no_manifests()
         remote.add_to(cluster)?;
         let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
         fill(volume, 1, 0)?;
-        storctl(cluster, "backup create db1@one")?;
-        storctl(cluster, "backup create db1@two")?;
+        cluster.storctl_line("backup create db1@one")?;
+        cluster.storctl_line("backup create db1@two")?;
         let manifests = remote
             .path()
             .join("volumes")
@@ -33,7 +33,7 @@ fn backup_survives_the_deletion_of_another_while_the_remote_lists_no_manifests()
         let unlisted = Emptied::new(&manifests, remote.path().join(".."))?;
         cluster.storctl(&["backup", "delete", "db1@one", "--yes", "--timeout", "8s"])?;
         unlisted.restore()?;
-        storctl(cluster, "backup verify db1@two").map(drop)
+        cluster.storctl_line("backup verify db1@two").map(drop)
     })
 }
 
@@ -68,7 +68,7 @@ fn replica_in_a_failed_pool_is_neither_healthy_nor_kept() -> anyhow::Result<()> 
         ensure!(volume.get()?.state == VolumeState::Degraded);
         refused(cluster, "replica remove db1 --node s2", "no other replica")?;
         refused(cluster, "node delete s2", "in use")?;
-        storctl(cluster, "volume set db1 --replicas 1 --yes")?;
+        cluster.storctl_line("volume set db1 --replicas 1 --yes")?;
         ensure!(volume.get()?.replicas[0].node == "s2");
         dead.restore()
     })

@@ -10,7 +10,7 @@ use stor_api::client::Filter;
 use stor_api::objects::SnapshotState;
 use stor_tests::cluster::Cluster;
 
-use crate::backups::{MIB, fill, noise, storctl};
+use crate::backups::{MIB, fill, noise};
 
 /// Checks that a command and its dry run are both refused with `expected`.
 fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::Result<()> {

@@ -11,7 +11,7 @@ use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::{skip, wait};
 
-use super::{MIB, fill, noise, storctl};
+use super::{MIB, fill, noise};
 use crate::backups::refused;
 
 #[test]
@@ -19,20 +19,20 @@ fn machine_may_stop_only_if_volumes_and_quorum_carry_on() -> anyhow::Result<()> 
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
-        storctl(cluster, "node ok-to-stop s1")?;
+        cluster.storctl_line("node ok-to-stop s1")?;
         refused(cluster, "node ok-to-stop k1", "db1 is attached on k1")?;
         refused(cluster, "node ok-to-stop s9", "not found")?;
         // Before the leader has noticed that the node is offline.
         cluster.kill(&["s1"])?;
         refused(cluster, "node ok-to-stop s2", "db1 would be unavailable")?;
-        storctl(cluster, "node ok-to-stop s3")?;
+        cluster.storctl_line("node ok-to-stop s3")?;
         volume.fill(&medium, 16)?;
         cluster.start_again(&["s1"])?;
-        storctl(cluster, "node ok-to-stop s2 --wait")?;
+        cluster.storctl_line("node ok-to-stop s2 --wait")?;
         ensure!(volume.get()?.replicas.iter().all(|replica| replica.in_sync));
 
         let leader = cluster.leader()?;
-        storctl(cluster, &format!("node ok-to-stop {leader} --wait"))?;
+        cluster.storctl_line(&format!("node ok-to-stop {leader} --wait"))?;
         cluster.kill(&[if leader == "c3" { "c2" } else { "c3" }])?;
         refused(
             cluster,
@@ -66,7 +66,7 @@ fn detach_of_a_mounted_volume_can_be_withdrawn() -> anyhow::Result<()> {
                 "volume attach db1 --node s3 --read-only",
                 "it is writable",
             )?;
-            storctl(cluster, withdraw)?;
+            cluster.storctl_line(withdraw)?;
             files.unmount()?;
             files.check()?;
             files.mount()?;
@@ -90,7 +90,7 @@ fn with_blocked_detach(
         let volume = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
         let path = volume.attach("s3", "fuse", false)?.device;
         let device = File::open(&path)?;
-        storctl(cluster, "volume detach db1 --no-wait")?;
+        cluster.storctl_line("volume detach db1 --no-wait")?;
         wait::until(wait::LONG, "the device is busy", || {
             Ok(volume.attachment("s3")?.reason.contains("in use"))
         })?;
@@ -106,7 +106,7 @@ fn with_blocked_detach(
 #[test]
 fn open_device_outlasts_a_withdrawn_detach() -> anyhow::Result<()> {
     with_blocked_detach("a withdrawn detach", |cluster, device| {
-        storctl(cluster, "volume detach db1 --cancel")?;
+        cluster.storctl_line("volume detach db1 --cancel")?;
         drop(device);
         Ok(())
     })
@@ -121,7 +121,7 @@ fn withdrawal_waits_for_a_removal_in_progress() -> anyhow::Result<()> {
         };
         let withdraw = || refused(cluster, "volume detach db1 --cancel --timeout 3s", "timed out");
         cluster.pause_at("s3", "device-taken-down", close, withdraw)?;
-        storctl(cluster, "volume attach db1 --node s3").map(drop)
+        cluster.storctl_line("volume attach db1 --node s3").map(drop)
     })
 }
 
@@ -130,7 +130,7 @@ fn withdrawal_waits_for_a_removal_in_progress() -> anyhow::Result<()> {
 fn stale_survivor_is_adopted_and_rebuilt_from() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", 4 * MIB, &["s1", "s2"])?;
-        storctl(cluster, "pool set sp01 --node s3 --tag for-db1")?;
+        cluster.storctl_line("pool set sp01 --node s3 --tag for-db1")?;
         fill(volume, 1, 0)?;
         let medium = volume.attach_socket()?;
         cluster.kill(&["s1"])?;
@@ -141,11 +141,11 @@ fn stale_survivor_is_adopted_and_rebuilt_from() -> anyhow::Result<()> {
         cluster.wait_node("s1", NodeState::Online)?;
         let adopt = "volume adopt db1 --force --yes";
         refused(cluster, adopt, "storctl node lost s2")?;
-        storctl(cluster, "node lost s2 --yes --no-wait")?;
+        cluster.storctl_line("node lost s2 --yes --no-wait")?;
         refused(cluster, adopt, "attached")?;
-        storctl(cluster, "volume detach db1 --force --yes --no-wait")?;
+        cluster.storctl_line("volume detach db1 --force --yes --no-wait")?;
         refused(cluster, "volume adopt db1", "s1 lacks the writes since 2")?;
-        storctl(cluster, adopt)?;
+        cluster.storctl_line(adopt)?;
 
         let mut data = noise(1, MIB);
         volume.attach_socket()?.open()?.read(0, &mut data)?;
@@ -167,11 +167,11 @@ fn machine_may_not_stop_right_after_its_peer_lost_a_file() -> anyhow::Result<()>
         let damaged = Volume::create(cluster, "db1", MIB, &["s1", "s2"])?;
         Volume::create(cluster, "db2", MIB, &["s1", "s2"])?;
         // Without a place for a rebuild, the damage stays.
-        storctl(cluster, "node cordon s1")?;
-        storctl(cluster, "node ok-to-stop s2 --wait")?;
+        cluster.storctl_line("node cordon s1")?;
+        cluster.storctl_line("node ok-to-stop s2 --wait")?;
         std::fs::write(damaged.files("s1")?.0, "")?;
         refused(cluster, "node ok-to-stop s2", "db1 would be unavailable")?;
-        storctl(cluster, "volume delete db1 --yes").map(drop)
+        cluster.storctl_line("volume delete db1 --yes").map(drop)
     })
 }
 
@@ -181,9 +181,9 @@ fn only_replica_is_usable_when_its_lost_node_returns() -> anyhow::Result<()> {
         Volume::create(cluster, "db1", MIB, &["s1"])?;
         cluster.kill(&["s1"])?;
         cluster.wait_check("NODE_OFFLINE")?;
-        storctl(cluster, "node lost s1 --yes --no-wait")?;
+        cluster.storctl_line("node lost s1 --yes --no-wait")?;
         cluster.start_again(&["s1"])?;
-        storctl(cluster, "snapshot create db1@a")?;
-        storctl(cluster, "node undrain s1").map(drop)
+        cluster.storctl_line("snapshot create db1@a")?;
+        cluster.storctl_line("node undrain s1").map(drop)
     })
 }

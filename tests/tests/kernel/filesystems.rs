@@ -14,7 +14,6 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 use super::device::{Driver, NODES, dd_output};
-use super::thin::storctl;
 
 /// XFS needs at least 300 MiB.
 const FILE_SYSTEM_SIZE: u64 = 5 * volume::SIZE;
@@ -110,10 +109,7 @@ fn check_clone_mounts_alongside(
     volume: Volume<'_>,
     original: &Path,
 ) -> anyhow::Result<()> {
-    storctl(
-        cluster,
-        &["volume", "create", "clone", "--from-volume", volume.name],
-    )?;
+    cluster.storctl_ok(&["volume", "create", "clone", "--from-volume", volume.name])?;
     let (clone, tree) = (Volume::of(cluster, "clone"), cluster.scratch().join("clone"));
     let device = clone.attach(CLIENT, driver.transport(), false)?.device;
     fs::create_dir(&tree)?;
@@ -125,7 +121,9 @@ fn check_clone_mounts_alongside(
     unmount(device.as_ref(), &tree)?;
     run_ok("xfs_repair", &["-n", &device])?;
     clone.detach(CLIENT)?;
-    storctl(cluster, &["volume", "delete", "clone", "--yes"]).map(drop)
+    cluster
+        .storctl_ok(&["volume", "delete", "clone", "--yes"])
+        .map(drop)
 }
 
 /// Attaches the volume, without naming a transport if this driver is the default, and checks that the device

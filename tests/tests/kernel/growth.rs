@@ -9,7 +9,6 @@ use stor_tests::{process, wait};
 
 use super::device::{Driver, NODES};
 use super::filesystems::size_of;
-use super::thin::storctl;
 
 pub(crate) fn check_resize_survives_crashes(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "grows", SIZE, &NODES)?;
@@ -18,7 +17,9 @@ pub(crate) fn check_resize_survives_crashes(cluster: &Cluster) -> anyhow::Result
     let size = |nth: u64| SIZE + (nth << 20);
     let grow = |nth| {
         let size = size(nth).to_string();
-        storctl(cluster, &["volume", "resize", volume.name, &size, "--no-wait"]).map(drop)
+        cluster
+            .storctl_ok(&["volume", "resize", volume.name, &size, "--no-wait"])
+            .map(drop)
     };
     let wait_grown = |nth| {
         wait::until(wait::LONG, "the device grows", || {

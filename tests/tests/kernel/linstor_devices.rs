@@ -13,7 +13,6 @@ use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
 use super::device::{Driver, NODES};
-use crate::backups::storctl;
 
 const SOURCE: &str = "s1";
 
@@ -35,7 +34,7 @@ fn migrate(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create_with(cluster, "disk", SIZE, &NODES, |request| {
         request.sector_size = Some(512);
     })?;
-    storctl(cluster, "volume set disk --property stor/drbd-name=Disk")?;
+    cluster.storctl_line("volume set disk --property stor/drbd-name=Disk")?;
     // LINSTOR's API requests the same, but cannot name a transport.
     let attach = |node| {
         let spec = AttachmentSpec {
@@ -83,7 +82,8 @@ fn migrate(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
 
 fn wait_open_on(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("the device is open on {nodes:?}"), || {
-        let shown: serde_json::Value = serde_json::from_str(&storctl(cluster, "volume show disk -o json")?)?;
+        let shown: serde_json::Value =
+            serde_json::from_str(&cluster.storctl_line("volume show disk -o json")?)?;
         let open = shown.get("open_on").and_then(|open| open.as_array());
         let mut open: Vec<_> = open
             .into_iter()

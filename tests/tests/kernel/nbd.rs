@@ -21,7 +21,6 @@ use stor_transport::nbd::{Command, REQUEST_BYTES, parse_request, simple};
 use uuid::Uuid;
 
 use super::device::{self, Driver, run};
-use super::thin::storctl;
 use super::{device_io, filesystems, growth};
 
 const VM_MEMORY_MIB: u32 = 1536;
@@ -120,7 +119,7 @@ fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<(
         let limit = Path::new("/sys/block").join(name).join("queue/discard_max_bytes");
         let is_limited = || anyhow::Ok(fs::read_to_string(&limit)?.trim().parse::<u64>()? == 32 << 20);
         ensure!(is_limited()?, "the discards of a new device are not limited");
-        storctl(cluster, &["volume", "resize", "db1", "2Gi"])?;
+        cluster.storctl_ok(&["volume", "resize", "db1", "2Gi"])?;
         wait::until(wait::LONG, "the device has grown and kept the limit", || {
             Ok(filesystems::size_of(&device)? == 2 * GIB && is_limited()?)
         })?;

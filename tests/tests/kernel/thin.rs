@@ -80,17 +80,6 @@ pub(crate) fn with(
     })
 }
 
-/// Runs `storctl`, which must succeed, and returns its standard output.
-pub(crate) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(
-        status == 0,
-        "storctl {}: {status}\n{stdout}{stderr}",
-        args.join(" ")
-    );
-    Ok(stdout)
-}
-
 /// Waits until every storage node reports the disk with an `in_use` reason that `accept` approves. An empty
 /// reason means that the disk is free. All nodes run on one machine and see the same disks.
 pub(crate) fn wait_disk(cluster: &Cluster, path: &str, accept: impl Fn(&str) -> bool) -> anyhow::Result<()> {
@@ -112,20 +101,17 @@ pub(crate) fn create_pool(
 ) -> anyhow::Result<Pool> {
     let disk = disk.path();
     wait_disk(cluster, disk, str::is_empty)?;
-    storctl(
-        cluster,
-        &[
-            "pool",
-            "create",
-            POOL,
-            "--node",
-            node,
-            "--device",
-            disk,
-            "--lvm-thin",
-            thin,
-        ],
-    )?;
+    cluster.storctl_ok(&[
+        "pool",
+        "create",
+        POOL,
+        "--node",
+        node,
+        "--device",
+        disk,
+        "--lvm-thin",
+        thin,
+    ])?;
     let pool = pool(cluster, node)?;
     // For disks of this size, LVM's default would be 4 MiB.
     let metadata = pool.metadata_capacity_bytes;
@@ -149,10 +135,7 @@ pub(crate) fn used_bytes(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
 
 /// Creates a volume with a replica in each of the two pools.
 pub(crate) fn create<'a>(cluster: &'a Cluster, name: &'static str, size: &str) -> anyhow::Result<Volume<'a>> {
-    storctl(
-        cluster,
-        &["volume", "create", name, size, "--pool", POOL, "--replicas", "2"],
-    )?;
+    cluster.storctl_ok(&["volume", "create", name, size, "--pool", POOL, "--replicas", "2"])?;
     let volume = Volume::of(cluster, name);
     volume.wait_in_sync()?;
     Ok(volume)
@@ -165,10 +148,10 @@ pub(crate) fn delete_all(
     locations: &[PoolLocation],
 ) -> anyhow::Result<()> {
     for name in volumes {
-        storctl(cluster, &["volume", "delete", name, "--yes"])?;
+        cluster.storctl_ok(&["volume", "delete", name, "--yes"])?;
     }
     for PoolLocation(node, ..) in locations {
-        storctl(cluster, &["pool", "delete", POOL, "--node", node, "--yes"])?;
+        cluster.storctl_ok(&["pool", "delete", POOL, "--node", node, "--yes"])?;
     }
     for PoolLocation(_, disk, _) in locations {
         wait_disk(cluster, disk.path(), str::is_empty).context("a disk was not released")?;
@@ -189,11 +172,11 @@ fn check_orphan_removal(cluster: &Cluster, stray: &str) -> anyhow::Result<()> {
         let (status, stdout, _) = cluster.storctl(&["pool", "check"])?;
         Ok(status == 0 && stdout.contains(stray))
     })?;
-    storctl(cluster, &["pool", "check", "--remove", "--yes"])?;
+    cluster.storctl_ok(&["pool", "check", "--remove", "--yes"])?;
     let left = Path::new("/dev").join(FIRST.group()).join(stray).exists();
     ensure!(!left, "{stray} still exists");
     ensure!(
-        !storctl(cluster, &["pool", "check"])?.contains("stor."),
+        !cluster.storctl_ok(&["pool", "check"])?.contains("stor."),
         "orphans remain"
     );
     Ok(())
@@ -213,10 +196,7 @@ fn check_reused_disk_survives_pool_deletion(cluster: &Cluster) -> anyhow::Result
         Ok(if status == 0 { Ok(()) } else { Err(stderr) })
     })?;
     cluster.crash_at("s3", "after-vgremove")?;
-    storctl(
-        cluster,
-        &["pool", "delete", POOL, "--node", "s3", "--yes", "--no-wait"],
-    )?;
+    cluster.storctl_ok(&["pool", "delete", POOL, "--node", "s3", "--yes", "--no-wait"])?;
     wait::until(wait::LONG, "the satellite has exited", || {
         Ok(cluster.pid("s3").is_none())
     })?;
@@ -288,7 +268,7 @@ fn check_changed_disk_is_not_wiped(cluster: &Cluster, disk: &str, partition: &st
                 let rejected = error.contains("its contents changed after the confirmation");
                 Ok(if rejected { Ok(()) } else { Err(error) })
             })?;
-            storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
+            cluster.storctl_ok(&["pool", "delete", POOL, "--node", "s3", "--yes"])?;
         }
     }
     run_ok("e2fsck", &["-fn", partition]).map(drop)
@@ -357,11 +337,11 @@ fn check_device_nodes_without_udev(
 
 /// A thin volume does not report its holes, but a replica that is rebuilt from it must still be sparse.
 fn check_rebuilt_replica_is_sparse(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
-    storctl(cluster, &["replica", "remove", "db1", "--node", "s2", "--yes"])?;
+    cluster.storctl_ok(&["replica", "remove", "db1", "--node", "s2", "--yes"])?;
     wait::until(wait::LONG, "the pool has reclaimed the replica's space", || {
         Ok(used_bytes(cluster, "s2")? < 8 * MIB)
     })?;
-    storctl(cluster, &["replica", "add", "db1", "--node", "s2"])?;
+    cluster.storctl_ok(&["replica", "add", "db1", "--node", "s2"])?;
     volume.wait_in_sync()?;
     check_replicas_identical(volume)?;
     let (from, to) = (used_bytes(cluster, "s1")?, used_bytes(cluster, "s2")?);
@@ -387,9 +367,9 @@ fn thin_pools_are_created_from_disks_and_store_volumes() -> anyhow::Result<()> {
         // It is also rejected with `--wipe` but without confirmation.
         let (status, ..) = cluster.storctl(&[&create_args[..], &["--wipe"]].concat())?;
         ensure!(status != 0, "a disk was wiped without confirmation");
-        storctl(cluster, &[&create_args[..], &["--wipe", "--yes"]].concat())?;
+        cluster.storctl_ok(&[&create_args[..], &["--wipe", "--yes"]].concat())?;
         ensure!(pool(cluster, "s3")?.devices == [Disk::D.path()]);
-        storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
+        cluster.storctl_ok(&["pool", "delete", POOL, "--node", "s3", "--yes"])?;
         check_reused_disk_survives_pool_deletion(cluster)?;
         thin_steps::check_crash_recovery(cluster)?;
 

@@ -5,7 +5,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 
-use super::thin::{self, storctl};
+use super::thin::{self};
 use crate::catalogue::commands::wait_check;
 use crate::catalogue::disks_only::{enroll, reinstall};
 
@@ -18,7 +18,7 @@ fn volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
         for location in locations {
             thin::create_pool(cluster, location)?;
         }
-        storctl(cluster, &["volume", "create", "db", "16Mi", "--pool", thin::POOL])?;
+        cluster.storctl_ok(&["volume", "create", "db", "16Mi", "--pool", thin::POOL])?;
         let volume = Volume::of(cluster, "db");
         let id = volume.wait_in_sync()?.id;
         let mut history = volume.fill(&volume.attach_socket()?, 64)?;
@@ -30,12 +30,12 @@ fn volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
         for thin::PoolLocation(node, _, pool) in locations {
             enroll(cluster, node, &[])?;
             let create = ["pool", "create", thin::POOL, "--node", node, "--lvm-thin", pool];
-            storctl(cluster, &[create.as_slice(), &["--adopt"]].concat())?;
+            cluster.storctl_ok(&[create.as_slice(), &["--adopt"]].concat())?;
         }
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{id}"))?;
         let (_, _, notes) = cluster.storctl(&["pool", "check"])?;
         ensure!(notes.contains(&format!("--id {id}")), "{notes}");
-        let stdout = storctl(cluster, &["volume", "adopt", "db", "--id", &id])?;
+        let stdout = cluster.storctl_ok(&["volume", "adopt", "db", "--id", &id])?;
         ensure!(stdout.contains("s1") && stdout.contains("s2"), "{stdout}");
         volume.verify(&volume.attach_socket()?, &mut history)?;
         volume.detach(CLIENT)?;

@@ -6,7 +6,7 @@ use stor_tests::volume::Volume;
 
 use super::thin::{self, FIRST, POOL};
 use crate::backups::incremental::check_cost_of_small_changes;
-use crate::backups::{MIB, Target, back_up, fill, noise, storctl};
+use crate::backups::{MIB, Target, back_up, fill, noise};
 
 #[test]
 fn small_change_is_cheap_and_backup_is_restored() -> anyhow::Result<()> {
@@ -15,18 +15,14 @@ fn small_change_is_cheap_and_backup_is_restored() -> anyhow::Result<()> {
         let target = Target::directory()?;
         target.add_to(cluster)?;
         let create = |name, size| {
-            storctl(
-                cluster,
-                &format!("volume create {name} {size} --pool {POOL} --replicas 1"),
-            )?;
+            cluster.storctl_line(&format!("volume create {name} {size} --pool {POOL} --replicas 1"))?;
             anyhow::Ok(Volume::of(cluster, name))
         };
         fill(create("small", "33Mi")?, 16, 0)?;
         back_up(cluster, "small@b")?;
-        storctl(
-            cluster,
-            &format!("backup restore small@b --remote r --as restored --pool {POOL}"),
-        )?;
+        cluster.storctl_line(&format!(
+            "backup restore small@b --remote r --as restored --pool {POOL}"
+        ))?;
         let mut restored = Volume::of(cluster, "restored").attach_socket()?.open()?;
         for at in 0..33 {
             let mut actual = noise(99, MIB);

@@ -8,7 +8,7 @@ use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::thin::{FIRST, MIB, SECOND, storctl};
+use super::thin::{FIRST, MIB, SECOND};
 use super::thin_life::snapshot;
 
 /// Offsets and lengths in bytes.
@@ -41,7 +41,7 @@ pub(super) fn check_changed_blocks(cluster: &Cluster, name: &str) -> anyhow::Res
         ensure!(allocated.contains(&written), "{allocated:?}");
     }
     for snapshot in [&old, &new] {
-        storctl(cluster, &["snapshot", "delete", snapshot, "--yes"])?;
+        cluster.storctl_ok(&["snapshot", "delete", snapshot, "--yes"])?;
     }
     Ok(())
 }

@@ -12,7 +12,6 @@ use stor_tests::wait;
 
 use super::thin::{self, FIRST, MIB, POOL, PoolLocation, SECOND, data_lv_name};
 use super::thin_life::snapshot;
-use crate::backups::storctl;
 use crate::snapshots::damage::flip;
 
 /// Writes the first 8 MiB with the pattern of `pass`, or verifies them.
@@ -73,7 +72,7 @@ fn check_snapshot_and_clone(cluster: &Cluster) -> anyhow::Result<()> {
         flip(&path, offset)?;
         damaged.push((path, offset, good));
     }
-    storctl(cluster, "volume create db2 --from-snapshot db1@s")?;
+    cluster.storctl_line("volume create db2 --from-snapshot db1@s")?;
     fio(cluster, "db2", "read", 2)?;
     cluster.storctl(&["volume", "scrub", "db1", "--wait"])?;
     for (path, offset, good) in damaged {
@@ -81,12 +80,12 @@ fn check_snapshot_and_clone(cluster: &Cluster) -> anyhow::Result<()> {
             Ok(sector(&path, offset)? == good)
         })?;
     }
-    storctl(cluster, "snapshot delete db1@s --yes").map(drop)
+    cluster.storctl_line("snapshot delete db1@s --yes").map(drop)
 }
 
 /// Damages the end of a volume that has outgrown its metadata volume.
 fn check_growth(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
-    storctl(cluster, "volume resize db1 5Gi")?;
+    cluster.storctl_line("volume resize db1 5Gi")?;
     let (last, mut actual) = ((5 << 30) - 8192, [0; 8192]);
     crate::backups::write(volume, [(last, vec![7; 8192])].into_iter())?;
     flip(&device(volume, FIRST)?, last)?;
@@ -102,14 +101,13 @@ fn damage_in_thin_volumes_never_reaches_the_client() -> anyhow::Result<()> {
         cluster.expect_damage()?;
         thin::create_pool(cluster, FIRST)?;
         thin::create_pool(cluster, SECOND)?;
-        storctl(
-            cluster,
-            &format!("volume create db1 8Mi --pool {POOL} --replicas 2 --checksums off"),
-        )?;
+        cluster.storctl_line(&format!(
+            "volume create db1 8Mi --pool {POOL} --replicas 2 --checksums off"
+        ))?;
         let volume = Volume::of(cluster, "db1");
         fio(cluster, "db1", "write", 1)?;
         volume.attach_socket()?;
-        storctl(cluster, "volume set db1 --checksums on")?;
+        cluster.storctl_line("volume set db1 --checksums on")?;
         wait::until(wait::LONG, "both replicas are converted", || {
             Ok([FIRST, SECOND]
                 .iter()

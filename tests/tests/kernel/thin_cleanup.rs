@@ -5,7 +5,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster::Cluster;
 use stor_tests::wait;
 
-use super::thin::{Disk, MIB, POOL, storctl, wait_disk, with};
+use super::thin::{Disk, MIB, POOL, wait_disk, with};
 
 /// Waits for a `POOL_LEFT` health check whose message contains `text`, and returns the message.
 fn wait_pending_cleanup(cluster: &Cluster, text: &str) -> anyhow::Result<String> {
@@ -46,12 +46,9 @@ fn scenario(cluster: &mut Cluster) -> anyhow::Result<()> {
         "--yes",
         "--no-wait",
     ];
-    storctl(
-        cluster,
-        &[&create[..], &["--device", first, "--device", second]].concat(),
-    )?;
+    cluster.storctl_ok(&[&create[..], &["--device", first, "--device", second]].concat())?;
     lvm("lvcreate -q --virtualsize 8m --addtag stor --name stor.stray vga/thin")?;
-    storctl(cluster, &delete)?;
+    cluster.storctl_ok(&delete)?;
     wait_pending_cleanup(cluster, "stor.stray")?;
 
     let create_on_other_disk = [&create[..], &["--device", other]].concat();
@@ -59,13 +56,13 @@ fn scenario(cluster: &mut Cluster) -> anyhow::Result<()> {
     println!("{stderr}");
     ensure!(status == 1 && stderr.contains("stor.stray"), "{stdout}{stderr}");
     // Without any disks, the command refers to the existing thin pool.
-    storctl(cluster, &create)?;
+    cluster.storctl_ok(&create)?;
 
     cluster.kill(&["s1"])?;
     lvm("vgchange -an vga")?;
     run_ok("wipefs", &["--all", second])?;
     cluster.start_again(&["s1"])?;
-    storctl(cluster, &delete)?;
+    cluster.storctl_ok(&delete)?;
     let message = wait_pending_cleanup(cluster, "if the pool cannot be repaired")?;
     ensure!(message.contains("missing 1 of its disks"), "{message}");
     println!("{message}");
@@ -74,7 +71,7 @@ fn scenario(cluster: &mut Cluster) -> anyhow::Result<()> {
         lvm(&format!("{line} --yes"))?;
     }
     wait_disk(cluster, first, str::is_empty)?;
-    storctl(cluster, &create_on_other_disk)?;
+    cluster.storctl_ok(&create_on_other_disk)?;
     let physical_volumes = lvm("pvs --noheadings -o pv_name")?;
     ensure!(physical_volumes.trim() == other, "{physical_volumes}");
     Ok(())

@@ -11,7 +11,7 @@ use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::medium::VolumeHandle;
 use stor_tests::volume::Volume;
 
-use super::thin::{Disk, MIB, storctl, with};
+use super::thin::{Disk, MIB, with};
 
 /// Number of bytes that each case writes and then zeroes.
 const WRITTEN: u64 = 16 * MIB;
@@ -36,7 +36,7 @@ fn filled_volume(cluster: &Cluster, name: &'static str) -> anyhow::Result<Volume
         format!("pool create {name} --node s1 --lvm-thin {name}/pool --adopt"),
         format!("volume create {name} 32Mi --pool {name} --replicas 1"),
     ] {
-        storctl(cluster, &line.split(' ').collect::<Vec<_>>())?;
+        cluster.storctl_line(&line)?;
     }
     let mut open = Volume::of(cluster, name).attach_socket()?.open()?;
     let data = vec![0xa7; usize::try_from(MIB)?];

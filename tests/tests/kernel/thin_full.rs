@@ -15,7 +15,7 @@ use stor_tests::{http, wait};
 
 use super::thin::{
     Disk, FIRST, MIB, POOL, PoolLocation, SECOND, check_replicas_identical, create, create_pool,
-    data_lv_name, delete_all, pool, storctl, with,
+    data_lv_name, delete_all, pool, with,
 };
 
 /// The volume group of a manually created thin pool with the smallest possible metadata volume.
@@ -77,7 +77,7 @@ fn full_pool_is_reported_and_replica_is_ejected_until_extended() -> anyhow::Resu
                 "--replicas",
                 "1",
             ];
-            storctl(cluster, &single)?;
+            cluster.storctl_ok(&single)?;
             let only = Volume::of(cluster, "db2");
             let single = only.attach_socket()?.open()?;
             create_pool(cluster, SECOND)?;
@@ -244,8 +244,8 @@ fn check_metadata_exhaustion(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(status != 0 && stderr.contains("--adopt"), "{status} {stderr}");
     let (status, ..) = cluster.storctl(&["pool", "delete", POOL, "--node", "s3", "--yes"])?;
     ensure!(status == 0 || status == 3, "{status}");
-    storctl(cluster, &[&create_args[..], &["--adopt"]].concat())?;
-    storctl(cluster, &["replica", "add", "db2", "--node", "s3"])?;
+    cluster.storctl_ok(&[&create_args[..], &["--adopt"]].concat())?;
+    cluster.storctl_ok(&["replica", "add", "db2", "--node", "s3"])?;
     let volume = Volume::of(cluster, "db2");
     volume.wait_in_sync()?;
     let mut open = volume.attach_socket()?.open()?;
@@ -309,7 +309,7 @@ fn check_metadata_exhaustion(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(back == written, "the replica lacks the write that it missed");
     drop(open);
     volume.detach(CLIENT)?;
-    storctl(cluster, &["replica", "remove", "db2", "--node", "s3", "--yes"])?;
+    cluster.storctl_ok(&["replica", "remove", "db2", "--node", "s3", "--yes"])?;
     // Once the satellite has deleted the replica, the pool is released in its original state, with its
     // foreign volumes intact.
     wait::that(wait::LONG, "the pool is released", || {

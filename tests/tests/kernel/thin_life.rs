@@ -17,7 +17,7 @@ use stor_tests::wait;
 use super::device::{Driver, dd_output};
 use super::filesystems::grow_under_load;
 use super::thin::{
-    FIRST, MIB, SECOND, check_replicas_identical, create, create_pool, delete_all, storctl, used_bytes, with,
+    FIRST, MIB, SECOND, check_replicas_identical, create, create_pool, delete_all, used_bytes, with,
 };
 use super::thin_changes;
 
@@ -95,7 +95,7 @@ fn measure_quiesce_time(cluster: &Cluster, disk: &FileSystem) -> anyhow::Result<
                             Ok(snapshot_count(volume)? > before)
                         })?;
                         quiesce_ms.push(volume.attachment(CLIENT)?.counters.held_last_us / 1000);
-                        storctl(cluster, &["snapshot", "delete", name, "--yes"])?;
+                        cluster.storctl_ok(&["snapshot", "delete", name, "--yes"])?;
                     }
                 }
                 quiesce_ms.sort_unstable();
@@ -186,7 +186,7 @@ fn volume_is_snapshotted_cloned_grown_trimmed_and_rolled_back() -> anyhow::Resul
             volume.detach(CLIENT)?;
             volume.wait_in_sync()?;
             check_replicas_identical(volume)?;
-            storctl(cluster, &["snapshot", "rollback", "db1@one", "--yes"])?;
+            cluster.storctl_ok(&["snapshot", "rollback", "db1@one", "--yes"])?;
             volume.attach(CLIENT, "nbd", false)?;
             disk.mount()?;
             check_same_contents(&disk.mount_point().join("file"), &first)?;
@@ -196,7 +196,7 @@ fn volume_is_snapshotted_cloned_grown_trimmed_and_rolled_back() -> anyhow::Resul
             volume.wait_in_sync()?;
             check_replicas_identical(volume)?;
             for name in ["db1@one", "db1@two"] {
-                storctl(cluster, &["snapshot", "delete", name, "--yes"])?;
+                cluster.storctl_ok(&["snapshot", "delete", name, "--yes"])?;
             }
             delete_all(cluster, &["db2", "db1"], &[FIRST, SECOND])
         },
@@ -205,10 +205,7 @@ fn volume_is_snapshotted_cloned_grown_trimmed_and_rolled_back() -> anyhow::Resul
 
 /// Mounts a clone alongside its source, and checks that it has the snapshot's data.
 fn check_clone(cluster: &Cluster, first: &Path) -> anyhow::Result<()> {
-    storctl(
-        cluster,
-        &["volume", "create", "db2", "--from-snapshot", "db1@one"],
-    )?;
+    cluster.storctl_ok(&["volume", "create", "db2", "--from-snapshot", "db1@one"])?;
     let clone = Volume::of(cluster, "db2");
     clone.wait_in_sync()?;
     let (device, tree) = (

@@ -19,7 +19,7 @@ use stor_tests::writer::{OnLoss, Writer};
 
 use super::thin::{
     FIRST, MIB, PoolLocation, SECOND, check_replicas_identical, create, create_pool, data_lv_name,
-    delete_all, storctl, with,
+    delete_all, with,
 };
 use super::thin_life::snapshot;
 
@@ -160,7 +160,7 @@ fn check_under_load(
         pauses.push(counters()?.held_last_us / 1000);
         check_content(cluster, "load", first, last)?;
         for name in names {
-            storctl(cluster, &["snapshot", "delete", name, "--yes"])?;
+            cluster.storctl_ok(&["snapshot", "delete", name, "--yes"])?;
         }
     }
     pauses.sort_unstable();
@@ -175,7 +175,7 @@ fn check_under_load(
 fn check_crash(cluster: &Cluster, ordered: &OrderedWriter, point: &str) -> anyhow::Result<()> {
     let first = ordered.acknowledged();
     cluster.crash_at(FIRST.0, point)?;
-    storctl(cluster, &["snapshot", "create", "db1@crash", "--no-wait"])?;
+    cluster.storctl_ok(&["snapshot", "create", "db1@crash", "--no-wait"])?;
     wait::until(
         wait::LONG,
         &format!("the satellite has crashed at {point}"),
@@ -204,7 +204,9 @@ fn check_crash(cluster: &Cluster, ordered: &OrderedWriter, point: &str) -> anyho
         snapshot(cluster, &["db1@crash"])?;
     }
     check_content(cluster, "crash", first, ordered.acknowledged() + 1)?;
-    storctl(cluster, &["snapshot", "delete", "db1@crash", "--yes"]).map(drop)
+    cluster
+        .storctl_ok(&["snapshot", "delete", "db1@crash", "--yes"])
+        .map(drop)
 }
 
 fn check_all(cluster: &Cluster, ordered: &OrderedWriter, medium: &Medium) -> anyhow::Result<()> {

@@ -14,7 +14,7 @@ use stor_tests::vm::EVERY_STEP;
 use stor_tests::volume::Volume;
 use stor_tests::{block, wait};
 
-use super::thin::{Disk, POOL, PoolLocation, data_lv_name, storctl};
+use super::thin::{Disk, POOL, PoolLocation, data_lv_name};
 
 /// The node whose satellite crashes.
 const NODE: &str = "s3";
@@ -116,7 +116,7 @@ fn crash_during_replica_changes(cluster: &Cluster) -> anyhow::Result<usize> {
     const FILE_POOL: &str = cluster::POOL;
     Volume::create(cluster, "w", 8 << 20, &["s1"])?.fill_and_detach(WRITTEN)?;
     for (node, pool) in [("s2", FILE_POOL), (NODE, FILE_POOL), (NODE, POOL)] {
-        storctl(cluster, &["pool", "set", pool, "--node", node, "--tag", "for-w"])?;
+        cluster.storctl_ok(&["pool", "set", pool, "--node", node, "--tag", "for-w"])?;
     }
     let added: Operation<'_> = (
         &["replica", "add", "w", "--node", NODE, "--pool", POOL],
@@ -153,7 +153,7 @@ fn crash_during_replica_changes(cluster: &Cluster) -> anyhow::Result<usize> {
         crashes += crash_at_each_step(cluster, &[moved, moved_back], 1)?;
         for nth in 1..=MAX_LVM_CHANGES {
             let crashed = run_with_crash(cluster, drained, nth)?;
-            storctl(cluster, &["node", "undrain", NODE])?;
+            cluster.storctl_ok(&["node", "undrain", NODE])?;
             run_without_crash(cluster, returned)?;
             crashes += usize::from(crashed);
             if !crashed {
@@ -323,7 +323,8 @@ fn is_snapshot_ready(cluster: &Cluster) -> Result<(), String> {
     match cluster.run(cluster.client().snapshot("v", "s")) {
         Ok(one) if one.state == SnapshotState::Ready => Ok(()),
         Ok(one) if one.state == SnapshotState::Failed => {
-            storctl(cluster, &["snapshot", "create", "v@s", "--no-wait"])
+            cluster
+                .storctl_ok(&["snapshot", "create", "v@s", "--no-wait"])
                 .map_err(|error| error.to_string())?;
             Err(format!("{one:?}"))
         }

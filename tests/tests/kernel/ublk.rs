@@ -111,7 +111,7 @@ fn default_device_grows_while_attached() -> anyhow::Result<()> {
             "{attached:?}"
         );
         let size = 2 * volume::SIZE;
-        crate::backups::storctl(cluster, &format!("volume resize db1 {size}"))?;
+        cluster.storctl_line(&format!("volume resize db1 {size}"))?;
         wait::until(wait::LONG, "the device grows", || {
             Ok(filesystems::size_of(&attached.device)? == size)
         })?;

@@ -77,7 +77,7 @@ fn next_pod_after_a_fence_needs_no_staging() -> anyhow::Result<()> {
         let old = claim.pod(0, "old")?;
         fs::write(old.path.join("data"), "synced")?;
         sync(&old)?;
-        crate::backups::storctl(cluster, &format!("volume detach {} --force --yes", claim.id()))?;
+        cluster.storctl_line(&format!("volume detach {} --force --yes", claim.id()))?;
         old.unpublish()?;
         claim.attach(0, false)?;
         let new = claim.pending_pod(0, "new")?;

@@ -36,7 +36,7 @@ impl<'a> Machine<'a> {
 
     /// Runs a `storctl` command that prints Helm values, and gives their join token to the machine.
     fn install(&self, cluster: &Cluster, line: &str) -> anyhow::Result<()> {
-        let values: Value = serde_json::from_str(&storctl(cluster, &format!("{line} -o json"))?)?;
+        let values: Value = serde_json::from_str(&cluster.storctl_line(&format!("{line} -o json"))?)?;
         ensure!(values["satellitePort"] == cluster.peer_port("c1")?, "{values}");
         let token = values["secret"]["joinToken"].as_str().context("no join token")?;
         Ok(fs::write(self.path("token"), token)?)
@@ -99,19 +99,13 @@ impl Drop for Machine<'_> {
     }
 }
 
-fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
-    let (status, output, errors) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(status == 0, "storctl {line}: {errors}");
-    Ok(output)
-}
-
 /// Creates tenant `a` with volume `db`, and starts node `a.w`.
 fn first_installation(cluster: &Cluster) -> anyhow::Result<(Machine<'_>, Volume<'_>)> {
     let mut machine = Machine::new(cluster, "w");
     machine.install(cluster, "tenant create a --kubernetes")?;
     machine.start(cluster, "a.w", true)?;
     cluster.wait_node("a.w", NodeState::Online)?;
-    storctl(cluster, "volume create db --size 16Mi --tenant a")?;
+    cluster.storctl_line("volume create db --size 16Mi --tenant a")?;
     Ok((machine, Volume::of(cluster, "db")))
 }
 
@@ -155,7 +149,7 @@ fn deleted_node_returns_only_with_a_valid_token() -> anyhow::Result<()> {
         let delete = |machine: &mut Machine<'_>| {
             machine.stop()?;
             cluster.wait_node("a.w", NodeState::Offline)?;
-            storctl(cluster, "node delete a.w --yes")
+            cluster.storctl_line("node delete a.w --yes")
         };
         delete(&mut machine)?;
         machine.start(cluster, "a.w", false)?;
@@ -163,7 +157,7 @@ fn deleted_node_returns_only_with_a_valid_token() -> anyhow::Result<()> {
         machine.start(cluster, "a.w", true)?;
         cluster.wait_node("a.w", NodeState::Online)?;
 
-        storctl(cluster, "tenant join-token a")?;
+        cluster.storctl_line("tenant join-token a")?;
         delete(&mut machine)?;
         let identity = machine.identity()?;
         machine.start(cluster, "a.w", true)?;
@@ -223,10 +217,12 @@ fn offline_node_warns_only_with_an_attachment_and_then_expires() -> anyhow::Resu
         volume.attach("a.w", "socket", false)?;
         machine.stop()?;
         ensure!(cluster.wait_check("NODE_OFFLINE")?.objects == ["node/a.w"]);
-        storctl(cluster, "volume detach db --force --yes")?;
+        cluster.storctl_line("volume detach db --force --yes")?;
         cluster.wait_healthy()?;
         wait::until(4 * wait::LONG, "the node has expired", || {
-            Ok(storctl(cluster, "event list -o json")?.contains("node-expired"))
+            Ok(cluster
+                .storctl_line("event list -o json")?
+                .contains("node-expired"))
         })?;
         machine.start(cluster, "a.w", true)?;
         cluster.wait_node("a.w", NodeState::Online)

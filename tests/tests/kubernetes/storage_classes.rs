@@ -16,7 +16,6 @@ use stor_tests::wait;
 
 use super::kubelet::options;
 use super::{tenant, with_mounts};
-use crate::backups::storctl;
 
 const SMALL: i64 = 100 << 20;
 
@@ -261,11 +260,11 @@ fn deleted_claim_waits_for_its_snapshots_and_then_in_the_trash() -> anyhow::Resu
                 .delete()?;
             kubernetes.delete_snapshot(snapshot.snapshot_id)?;
             wait::that(wait::LONG, "the volume has given up its name", || {
-                let names = storctl(cluster, "volume list -o name")?;
+                let names = cluster.storctl_line("volume list -o name")?;
                 Ok(if names.is_empty() { Ok(()) } else { Err(names) })
             })?;
 
-            let manifests = storctl(cluster, &format!("volume undelete {name}"))?;
+            let manifests = cluster.storctl_line(&format!("volume undelete {name}"))?;
             for line in [
                 &format!("volumeHandle: \"{name}\""),
                 "namespace: \"shop\"",

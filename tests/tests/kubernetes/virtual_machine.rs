@@ -98,13 +98,8 @@ fn check_iops_limit(
 
 /// `storctl` shows the claim of each volume, and lists the volumes that Kubernetes no longer references.
 fn check_claims_in_storctl(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
-    let storctl = |arguments: &[&str]| -> anyhow::Result<String> {
-        let (code, out, errors) = kubernetes.cluster().storctl(arguments)?;
-        ensure!(code == 0, "{arguments:?}: {errors}");
-        println!("$ storctl {}\n{out}", arguments.join(" "));
-        Ok(out)
-    };
-    let listed = storctl(&["volume", "list", "--tenant", "kc1"])?;
+    let cluster = kubernetes.cluster();
+    let listed = cluster.storctl_ok(&["volume", "list", "--tenant", "kc1"])?;
     ensure!(listed.contains("shop/pvc-disk"), "{listed}");
 
     let known = json!({"kind": "List", "items": [{
@@ -114,8 +109,8 @@ fn check_claims_in_storctl(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let file = kubernetes.dir().join("volumes.json");
     fs::write(&file, known.to_string())?;
     let file = file.display().to_string();
-    storctl(&["volume", "unclaimed", "--tenant", "kc1", &file])?;
-    let found = storctl(&["-o", "json", "volume", "unclaimed", "--tenant", "kc1", &file])?;
+    cluster.storctl_ok(&["volume", "unclaimed", "--tenant", "kc1", &file])?;
+    let found = cluster.storctl_ok(&["-o", "json", "volume", "unclaimed", "--tenant", "kc1", &file])?;
     let found: Value = serde_json::from_str(&found)?;
     let items = found["items"]
         .as_array()

@@ -6,7 +6,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster;
 
 use super::api::{Api, RD, RG};
-use super::{column, storctl};
+use super::column;
 
 #[test]
 fn requests_need_a_token_or_a_mapped_network() -> anyhow::Result<()> {
@@ -29,7 +29,7 @@ fn requests_need_a_token_or_a_mapped_network() -> anyhow::Result<()> {
         anonymous.get("/v1/controller/version")?;
         check(401, &[])?;
 
-        let token = storctl(cluster, "token create script --role viewer")?;
+        let token = cluster.storctl_line("token create script --role viewer")?;
         let bearer = format!("Authorization: Bearer {}", token.trim());
         let encoded = run_ok(
             "sh",
@@ -38,14 +38,11 @@ fn requests_need_a_token_or_a_mapped_network() -> anyhow::Result<()> {
         let basic = format!("Authorization: Basic {encoded}");
         check(200, &[&bearer])?;
         check(200, &[&basic])?;
-        storctl(cluster, "token delete script --yes")?;
+        cluster.storctl_line("token delete script --yes")?;
         check(401, &[&bearer])?;
         check(401, &[&basic])?;
 
-        storctl(
-            cluster,
-            "token create elsewhere --role admin --network 192.0.2.0/24",
-        )?;
+        cluster.storctl_line("token create elsewhere --role admin --network 192.0.2.0/24")?;
         check(401, &[])?;
         check(401, &["X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.1"])?;
         let mapped = Api::mapped(cluster)?;
@@ -58,14 +55,14 @@ fn requests_need_a_token_or_a_mapped_network() -> anyhow::Result<()> {
         }
         mapped.call(403, "DELETE /v1/nodes/k1", "")?;
         mapped.spawn("DfltRscGrp", "res1")?;
-        let audit = storctl(cluster, "audit list")?;
+        let audit = cluster.storctl_line("audit list")?;
         ensure!(
             audit
                 .lines()
                 .any(|line| line.contains("mapped") && line.contains("res1")),
             "{audit}"
         );
-        storctl(cluster, "token delete mapped --yes")?;
+        cluster.storctl_line("token delete mapped --yes")?;
         check(401, &[])
     })
 }
@@ -144,7 +141,7 @@ fn tenants_see_and_change_nothing_of_each_other() -> anyhow::Result<()> {
         let admin = Api::admin(cluster)?;
         admin.call(201, &format!("POST {RG}"), json!({"name": "rg1"}))?;
         let tenant = |name: &str| {
-            storctl(cluster, &format!("tenant create {name}"))?;
+            cluster.storctl_line(&format!("tenant create {name}"))?;
             Api::with_token(cluster, &format!("tenant token {name}"))
         };
         let (owner, other) = (tenant("one")?, tenant("two")?);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use stor_tests::cluster::Cluster;
 use stor_tests::{http, wait};
 
-use super::{items, storctl};
+use super::items;
 
 /// The path of the resource definitions.
 pub(super) const RD: &str = "/v1/resource-definitions";
@@ -63,7 +63,7 @@ impl<'a> Api<'a> {
 
     /// A client with the token that the `storctl` command `create` prints.
     pub(super) fn with_token(cluster: &'a Cluster, create: &str) -> anyhow::Result<Self> {
-        let header = format!("Authorization: Bearer {}", storctl(cluster, create)?.trim());
+        let header = format!("Authorization: Bearer {}", cluster.storctl_line(create)?.trim());
         Ok(Self::with_headers(cluster, &[&header]))
     }
 
@@ -73,10 +73,7 @@ impl<'a> Api<'a> {
 
     /// A client without a token, whose network is mapped to the token `mapped` with the role operator.
     pub(super) fn mapped(cluster: &'a Cluster) -> anyhow::Result<Self> {
-        storctl(
-            cluster,
-            "token create mapped --role operator --network 127.0.0.0/8",
-        )?;
+        cluster.storctl_line("token create mapped --role operator --network 127.0.0.0/8")?;
         Ok(Self::with_headers(cluster, &[]))
     }
 

@@ -9,7 +9,7 @@ use stor_tests::clients::{Outcome, run};
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::skip;
 
-use super::{storctl, venv};
+use super::venv;
 
 const CHECKOUT_VAR: &str = "STOR_TESTS_LINSTOR_CLIENT";
 
@@ -27,7 +27,7 @@ pub(crate) struct Linstor(Vec<String>);
 
 impl Linstor {
     pub(crate) fn new(cluster: &Cluster, venv: &Path, checkout: &Path) -> anyhow::Result<Self> {
-        storctl(cluster, "token create admins --role admin --network 127.0.0.0/8")?;
+        cluster.storctl_line("token create admins --role admin --network 127.0.0.0/8")?;
         Ok(Self(vec![
             // Keeps compiled files out of the checkout.
             format!("PYTHONPYCACHEPREFIX={}/pycache", cluster.scratch().display()),

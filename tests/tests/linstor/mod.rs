@@ -24,8 +24,6 @@ use serde_json::Value;
 use stor_tests::cluster::{self, CLIENT, Cluster, Setup};
 use stor_tests::{skip, wait};
 
-pub(crate) use crate::backups::storctl;
-
 const NODES: [&str; 4] = [CLIENT, "s1", "s2", "s3"];
 
 /// Runs a test on a cluster with three controllers whose nodes can create block devices.
@@ -66,7 +64,7 @@ fn separate_client_devices(dir: &Path) -> anyhow::Result<()> {
 
 /// Returns the output of a `storctl` command that lists objects.
 pub(crate) fn listed(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
-    let mut output: Value = serde_json::from_str(&storctl(cluster, &format!("{line} -o json"))?)?;
+    let mut output: Value = serde_json::from_str(&cluster.storctl_line(&format!("{line} -o json"))?)?;
     ensure!(output["items"].is_array(), "{line}: {output}");
     Ok(output["items"].take())
 }

@@ -11,14 +11,14 @@ use stor_tests::wait;
 
 use super::api::{Api, IN_USE, RD, has_flag, is_diskful};
 use super::guest::{Guest, SLOTS, verify};
-use super::{NODES, by_res, check_nothing_is_left, column, items, storctl, with_devices};
+use super::{NODES, by_res, check_nothing_is_left, column, items, with_devices};
 
 #[test]
 fn nodes_interfaces_and_pools_are_managed() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let api = Api::admin(cluster)?;
         // golinstor fails on the whole list if one address is a host name.
-        storctl(cluster, "node create named localhost --diskless")?;
+        cluster.storctl_line("node create named localhost --diskless")?;
         for node in items(&api.get("/v1/nodes")?) {
             for address in column(&node["net_interfaces"], "address") {
                 ensure!(address.parse::<IpAddr>().is_ok(), "{node}");

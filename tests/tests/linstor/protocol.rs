@@ -7,7 +7,7 @@ use stor_tests::cluster::{self, POOL};
 use stor_tests::volume::Volume;
 
 use super::api::{Api, RD, RG, is_diskful};
-use super::{column, items, listed, storctl};
+use super::{column, items, listed};
 
 fn with_admin(test: impl FnOnce(&Api<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| test(&Api::admin(cluster)?))
@@ -328,10 +328,10 @@ fn deleting_an_absent_object_is_a_warning() -> anyhow::Result<()> {
 fn lists_show_native_objects_and_can_be_filtered() -> anyhow::Result<()> {
     with_admin(|api| {
         let cluster = api.cluster;
-        storctl(cluster, "class create gold --replicas 3")?;
-        storctl(cluster, "volume create db1 8Mi --class gold")?;
-        storctl(cluster, "snapshot create db1@nightly")?;
-        storctl(cluster, "node set s2 --property zone=b")?;
+        cluster.storctl_line("class create gold --replicas 3")?;
+        cluster.storctl_line("volume create db1 8Mi --class gold")?;
+        cluster.storctl_line("snapshot create db1@nightly")?;
+        cluster.storctl_line("node set s2 --property zone=b")?;
         Volume::create(cluster, "db2", 4 << 20, &["s1"])?;
         api.call(
             201,
@@ -395,7 +395,7 @@ fn lists_show_native_objects_and_can_be_filtered() -> anyhow::Result<()> {
             "volume delete db1 db2 res.1",
             "class delete gold",
         ] {
-            storctl(cluster, &format!("{line} --yes"))?;
+            cluster.storctl_line(&format!("{line} --yes"))?;
         }
         for path in [RD, "/v1/view/resources", "/v1/view/snapshots"] {
             let left = api.get(path)?;
@@ -411,7 +411,7 @@ fn protected_volume_is_neither_deleted_nor_rolled_back() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let api = Api::admin(cluster)?;
         api.spawn("DfltRscGrp", "res1")?;
-        storctl(cluster, "volume set res1 --protect")?;
+        cluster.storctl_line("volume set res1 --protect")?;
         let refused = |request: String| {
             let before = api.get(&format!("{RD}/res1/volume-definitions"))?;
             let reply = api.send(&request, "")?;
@@ -424,7 +424,7 @@ fn protected_volume_is_neither_deleted_nor_rolled_back() -> anyhow::Result<()> {
         };
         refused(format!("DELETE {RD}/res1"))?;
         refused(format!("DELETE {RD}/res1/volume-definitions/0"))?;
-        storctl(cluster, "snapshot create res1@snap1")?;
+        cluster.storctl_line("snapshot create res1@snap1")?;
         refused(format!("POST {RD}/res1/snapshot-rollback/snap1"))
     })
 }

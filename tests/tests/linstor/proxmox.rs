@@ -17,7 +17,7 @@ use stor_tests::{process, wait};
 
 use super::api::{Api, IN_USE, RD, RG, is_diskful};
 use super::guest::{Guest, SLOTS, verify};
-use super::{by_res, check_nothing_is_left, dev, items, storctl, with_devices};
+use super::{by_res, check_nothing_is_left, dev, items, with_devices};
 
 pub(super) const GROUP: &str = "pve_Rg";
 pub(super) const DISK: &str = "pm-1a2b3c4d";
@@ -382,7 +382,7 @@ fn device_outlasts_a_refused_deletion_and_a_detach_that_activation_withdraws() -
         let disk = refuse_deletion(&|disk| Ok(Some(disk)))?;
         check_attached("the refusal")?;
 
-        storctl(cluster, &format!("volume detach {DISK} --no-wait"))?;
+        cluster.storctl_line(&format!("volume detach {DISK} --no-wait"))?;
         plugin.activate_volume(DISK, CLIENT)?;
         check_attached("the activation")?;
         drop(disk);

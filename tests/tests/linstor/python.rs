@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use stor_tests::cluster::{CONTROLLERS, Cluster};
 use stor_tests::{http, wait};
 
-use super::{check_nothing_is_left, column, items, listed, storctl, venv, with_devices};
+use super::{check_nothing_is_left, column, items, listed, venv, with_devices};
 
 /// Returns what `storctl` shows, in the form in which the script reports what it sees.
 fn objects(cluster: &Cluster) -> anyhow::Result<Value> {
@@ -43,7 +43,9 @@ fn client_carries_on_after_leader_is_killed() -> anyhow::Result<()> {
             .args([cluster.dir().join("run/dev"), ca])
             .env(
                 "TOKEN",
-                storctl(cluster, "token create python --role operator")?.trim(),
+                cluster
+                    .storctl_line("token create python --role operator")?
+                    .trim(),
             );
         // The client connects to the first controller that responds, so it loses its connection too.
         let mut controllers = CONTROLLERS;

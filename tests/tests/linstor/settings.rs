@@ -7,7 +7,7 @@ use stor_tests::cluster::{self, POOL};
 use stor_tests::volume::Volume;
 
 use super::api::{Api, RD, RG, is_diskful};
-use crate::backups::{fill, refused, storctl};
+use crate::backups::{fill, refused};
 
 const RATIO: &str = "MaxOversubscriptionRatio";
 const TWO_PRIMARIES: &str = "DrbdOptions/Net/allow-two-primaries";
@@ -105,7 +105,7 @@ fn ignored_fields_and_removed_replicas_are_reported() -> anyhow::Result<()> {
 fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let api = Api::admin(cluster)?;
-        storctl(cluster, "class create plain --checksums off")?;
+        cluster.storctl_line("class create plain --checksums off")?;
         for (group, name, state) in [
             ("DfltRscGrp", "res1", ChecksumState::On),
             ("plain", "res2", ChecksumState::Off),
@@ -121,7 +121,7 @@ fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
 fn deleted_resource_comes_back_from_the_trash_of_its_class() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let api = Api::admin(cluster)?;
-        storctl(cluster, "class create kept --keep-deleted 1d")?;
+        cluster.storctl_line("class create kept --keep-deleted 1d")?;
         api.spawn("kept", "res1")?;
         fill(Volume::of(cluster, "res1"), 1, 1)?;
         check(
@@ -137,7 +137,7 @@ fn deleted_resource_comes_back_from_the_trash_of_its_class() -> anyhow::Result<(
         api.spawn("DfltRscGrp", "res1")?;
         api.delete(&format!("{RD}/res1"))?;
 
-        storctl(cluster, "volume undelete res1")?;
+        cluster.storctl_line("volume undelete res1")?;
         let definition = api.get(&format!("{RD}/res1"))?;
         ensure!(definition["props"]["Aux/owner"] == "me", "{definition}");
         ensure!(api.nodes("res1", is_diskful)?.len() == 2);

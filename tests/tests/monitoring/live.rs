@@ -9,7 +9,7 @@ use stor_tests::cluster::{self, Cluster};
 use stor_tests::volume::{self, Volume};
 use stor_tests::{http, wait};
 
-use super::{parsed, storctl, texts};
+use super::{parsed, texts};
 use crate::mirrors::{PRIMARY_METRICS, STANDBY_METRICS};
 
 /// The names of release 0.1.0 that promtool's lint rejects. Never add to this list.
@@ -57,15 +57,13 @@ fn metrics_pass_promtool_cover_the_queries_and_survive_a_leader_change() -> anyh
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         volume.fill(&volume.attach_socket()?, 64)?;
         for tenant in ["alpha", "beta"] {
-            storctl(cluster, &format!("tenant create {tenant}"))?;
-            storctl(
-                cluster,
-                &format!("node create {tenant}-node 127.0.0.1 --diskless --tenant {tenant}"),
-            )?;
-            storctl(
-                cluster,
-                &format!("volume create {tenant}-volume 4Mi --replicas 1 --tenant {tenant}"),
-            )?;
+            cluster.storctl_line(&format!("tenant create {tenant}"))?;
+            cluster.storctl_line(&format!(
+                "node create {tenant}-node 127.0.0.1 --diskless --tenant {tenant}"
+            ))?;
+            cluster.storctl_line(&format!(
+                "volume create {tenant}-volume 4Mi --replicas 1 --tenant {tenant}"
+            ))?;
         }
         let leader = cluster.leader()?;
         let io = [
@@ -149,7 +147,7 @@ fn public_page_names_only_own_nodes_and_pools(page: &str) -> anyhow::Result<()> 
 }
 
 fn tenant_sees_only_its_own_objects(cluster: &Cluster) -> anyhow::Result<()> {
-    let token = storctl(cluster, "tenant token alpha")?.trim().parse()?;
+    let token = cluster.storctl_line("tenant token alpha")?.trim().parse()?;
     let options = stor_api::client::Options {
         urls: vec![format!("https://127.0.0.1:{}", cluster.port("c2")?)],
         token_file: None,

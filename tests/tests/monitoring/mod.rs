@@ -10,7 +10,6 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use stor_tests::cluster::Cluster;
 
 fn shipped(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -55,11 +54,4 @@ fn promtool(arguments: &[&str], file: &Path) -> anyhow::Result<()> {
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(())
-}
-
-/// Runs a `storctl` command that must succeed, and returns its standard output.
-fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(status == 0, "storctl {line}: {stderr}");
-    Ok(stdout)
 }

@@ -11,7 +11,7 @@ use stor_tests::cluster::{self, CLIENT, STORAGE, built};
 use stor_tests::secrets::Secrets;
 use stor_tests::volume::{self, Volume};
 
-use super::{storctl, texts};
+use super::texts;
 
 /// A directory in which `storctl` runs, with a script in place of `journalctl`.
 struct Machine(tempfile::TempDir);
@@ -93,7 +93,7 @@ fn bundle_has_state_and_logs_but_no_secrets() -> anyhow::Result<()> {
         let id = volume.get()?.id;
         secrets.add_attach_tokens(id.parse()?);
         // Secrets in the wrong places: a property, the journal, a log and behind a link.
-        storctl(cluster, &format!("node set s1 --property note={}", token.trim()))?;
+        cluster.storctl_line(&format!("node set s1 --property note={}", token.trim()))?;
         let machine = Machine::with_journalctl(&format!("echo \"$* {}\"", join_token.trim()))?;
         fs::copy(dir.join("c1/authority.pem"), dir.join("log/pasted.log"))?;
         symlink(dir.join("s1/desired"), dir.join("log/link.log"))?;

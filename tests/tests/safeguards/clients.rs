@@ -14,7 +14,6 @@ use stor_tests::cluster::{self, Cluster};
 use stor_tests::http;
 
 use super::{json, run_all, with_file};
-use crate::backups::storctl;
 
 const SETUP: &str = "\
 remote create r file://{dir}/remote
@@ -208,7 +207,7 @@ fn plain(message: &str) -> &str {
 
 /// Checks that every client names the consequence and stops. Then `client` confirms the change.
 fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()> {
-    let before = storctl(cluster, "dump")?;
+    let before = cluster.storctl_line("dump")?;
     let [method, path, body] = change.rest.splitn(3, ' ').collect::<Vec<_>>()[..] else {
         anyhow::bail!("incomplete request");
     };
@@ -250,7 +249,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
         ensure!(status == 4 && is_shown, "apply: {status} {output}");
     }
     ensure!(
-        storctl(cluster, "dump")? == before,
+        cluster.storctl_line("dump")? == before,
         "a client has made the change"
     );
 
@@ -275,7 +274,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
         }
     };
     ensure!(
-        is_done && storctl(cluster, "dump")? != before,
+        is_done && cluster.storctl_line("dump")? != before,
         "client {client} has not made the change: {output}"
     );
     Ok(())

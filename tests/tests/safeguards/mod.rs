@@ -10,21 +10,20 @@ mod trash;
 use serde_json::Value;
 use stor_tests::cluster::Cluster;
 
-use crate::backups::{digest, storctl};
+use crate::backups::digest;
 
 /// Runs commands that must succeed. `{dir}` is a directory for files.
 fn run_all(cluster: &Cluster, lines: &str) -> anyhow::Result<()> {
     let lines = lines.replace("{dir}", &cluster.scratch().to_string_lossy());
     lines
         .lines()
-        .try_for_each(|line| storctl(cluster, line.trim()).map(drop))
+        .try_for_each(|line| cluster.storctl_line(line.trim()).map(drop))
 }
 
 fn json(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
-    Ok(serde_json::from_str(&storctl(
-        cluster,
-        &format!("{line} -o json"),
-    )?)?)
+    Ok(serde_json::from_str(
+        &cluster.storctl_line(&format!("{line} -o json"))?,
+    )?)
 }
 
 /// The digest of a volume or a snapshot.

@@ -6,7 +6,7 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use super::{content, json, run_all};
-use crate::backups::{fill, refused, storctl};
+use crate::backups::{fill, refused};
 
 #[test]
 fn snapshots_schedules_and_backups_follow_a_renamed_volume() -> anyhow::Result<()> {
@@ -41,7 +41,7 @@ fn snapshots_schedules_and_backups_follow_a_renamed_volume() -> anyhow::Result<(
 
         // The schedule's retention counts the backups under both names.
         let scheduled = || {
-            let names = storctl(cluster, "backup list --volume now -o name")?;
+            let names = cluster.storctl_line("backup list --volume now -o name")?;
             anyhow::Ok(
                 names
                     .lines()

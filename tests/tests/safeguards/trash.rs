@@ -6,7 +6,7 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use super::{content, json, run_all};
-use crate::backups::{fill, refused, storctl};
+use crate::backups::{fill, refused};
 
 #[test]
 fn a_deleted_volume_comes_back_with_its_snapshots() -> anyhow::Result<()> {
@@ -22,9 +22,9 @@ fn a_deleted_volume_comes_back_with_its_snapshots() -> anyhow::Result<()> {
         fill(Volume::of(cluster, "db"), 2, 2)?;
         let contents = [content(cluster, "db")?, content(cluster, "db@first")?];
         run_all(cluster, "volume delete db --snapshots --yes")?;
-        ensure!(storctl(cluster, "volume list -o name")?.is_empty());
-        ensure!(storctl(cluster, "snapshot list -o name")?.is_empty());
-        ensure!(storctl(cluster, "status")?.contains("1 volume"));
+        ensure!(cluster.storctl_line("volume list -o name")?.is_empty());
+        ensure!(cluster.storctl_line("snapshot list -o name")?.is_empty());
+        ensure!(cluster.storctl_line("status")?.contains("1 volume"));
 
         // The name is free, and the space still counts.
         run_all(cluster, "volume create db 4Mi --class gold --tenant t")?;
@@ -44,7 +44,7 @@ fn a_deleted_volume_comes_back_with_its_snapshots() -> anyhow::Result<()> {
         ensure!([content(cluster, "old")?, content(cluster, "old@first")?] == contents);
         refused(cluster, "volume purge db", "--yes")?;
         run_all(cluster, "volume purge db --yes")?;
-        ensure!(storctl(cluster, "volume list --deleted -o name")?.is_empty());
+        ensure!(cluster.storctl_line("volume list --deleted -o name")?.is_empty());
         cluster.wait_healthy()
     })
 }
@@ -69,7 +69,7 @@ fn only_a_volume_whose_time_has_ended_is_purged() -> anyhow::Result<()> {
         )?;
         refused(cluster, "volume undelete plain", "plain")?;
         wait::that(wait::LONG, "one volume is left in the trash", || {
-            let names = storctl(cluster, "volume list --deleted -o name")?;
+            let names = cluster.storctl_line("volume list --deleted -o name")?;
             Ok(if names.lines().count() == 1 {
                 Ok(())
             } else {

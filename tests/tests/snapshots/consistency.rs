@@ -83,13 +83,6 @@ fn snapshot_files_in(pool: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Runs a `storctl` command that must succeed, and returns its stdout.
-pub(crate) fn storctl_ok(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(args)?;
-    ensure!(status == 0, "storctl {args:?}: {status}: {stdout}{stderr}");
-    Ok(stdout)
-}
-
 /// Compares the replicas of a snapshot byte by byte, and returns their content.
 pub(crate) fn compare_replicas(cluster: &Cluster, snapshot: &Snapshot) -> anyhow::Result<Vec<u8>> {
     let prefix = format!("s{}.", snapshot.id);
@@ -320,24 +313,18 @@ fn group_snapshot_succeeds_or_fails_atomically() -> anyhow::Result<()> {
         fs::create_dir(&small)?;
         reflink::XFS.mount_with_size(&small, 1 << 30)?;
         let dir = small.to_string_lossy();
-        storctl_ok(
-            cluster,
-            &["pool", "create", "small", "--node", "s3", "--dir", &dir],
-        )?;
+        cluster.storctl_ok(&["pool", "create", "small", "--node", "s3", "--dir", &dir])?;
         let size = SIZE.to_string();
-        storctl_ok(
-            cluster,
-            &[
-                "volume",
-                "create",
-                "full1",
-                &size,
-                "--pool",
-                "small",
-                "--replicas",
-                "1",
-            ],
-        )?;
+        cluster.storctl_ok(&[
+            "volume",
+            "create",
+            "full1",
+            &size,
+            "--pool",
+            "small",
+            "--replicas",
+            "1",
+        ])?;
         // Attach the volume, so that the other volumes are not quiesced while an engine is started for it.
         let full = Volume::of(cluster, "full1");
         full.attach_socket()?;

@@ -9,8 +9,7 @@ use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{reflink, skip, wait};
 
 use super::consistency::{
-    compare_replicas, delete_all_and_check_no_leaks, request_snapshots, storctl_ok, under_load,
-    wait_for_outcome,
+    compare_replicas, delete_all_and_check_no_leaks, request_snapshots, under_load, wait_for_outcome,
 };
 use super::rebuild::wait_for_snapshot_replicas;
 use super::restored;
@@ -33,7 +32,7 @@ fn snapshots_use_copy_on_write_without_reflink() -> anyhow::Result<()> {
 }
 
 fn run_scenarios(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let stdout = storctl_ok(cluster, &["pool", "list"])?;
+    let stdout = cluster.storctl_ok(&["pool", "list"])?;
     ensure!(stdout.contains("copy"), "{stdout}");
     under_load(cluster, 3)?;
     restored::snapshot_lifecycle(cluster)?;
@@ -47,7 +46,7 @@ fn check_progress_is_reported(cluster: &Cluster) -> anyhow::Result<()> {
             let snapshot = cluster.run(cluster.client().snapshot("db1", "slow"))?;
             let has_progress =
                 |replica: &SnapshotCopy| replica.node == "s2" && replica.copied_bytes > Some(0);
-            let stdout = storctl_ok(cluster, &["snapshot", "describe", "db1@slow"])?;
+            let stdout = cluster.storctl_ok(&["snapshot", "describe", "db1@slow"])?;
             let shows_progress =
                 |line: &str| line.starts_with("s2") && line.contains("copying") && line.contains('%');
             let reported = snapshot.copies.iter().any(has_progress) && stdout.lines().any(shows_progress);

@@ -12,7 +12,7 @@ use stor_tests::wait;
 
 use super::consistency::{create_snapshot, delete_all_and_check_no_leaks, snapshot_files};
 use super::rebuild::wait_for_snapshot_replicas;
-use crate::backups::{MIB, Target, back_up, noise, refused, storctl, write};
+use crate::backups::{MIB, Target, back_up, noise, refused, write};
 
 const SIZE: u64 = 8 * MIB;
 const NODES: [&str; 2] = ["s1", "s2"];
@@ -110,9 +110,9 @@ fn punch(path: &Path) -> anyhow::Result<()> {
 fn clone_roll_back_and_scrub(cluster: &mut Cluster) -> anyhow::Result<()> {
     let fixture = Fixture::new(cluster)?;
     fixture.damage_both()?;
-    storctl(cluster, "volume create db2 --from-snapshot db1@s")?;
+    cluster.storctl_line("volume create db2 --from-snapshot db1@s")?;
     fixture.check("db2", None)?;
-    storctl(cluster, "snapshot rollback db1@s --yes")?;
+    cluster.storctl_line("snapshot rollback db1@s --yes")?;
     fixture.check("db1", None)?;
     fixture.scrub()?;
     delete_all_and_check_no_leaks(cluster)
@@ -154,30 +154,27 @@ fn backup_and_export_use_the_intact_replica_or_fail() -> anyhow::Result<()> {
         let export = format!("volume export db1@s {}", image.display());
         for (file, restored) in fixture.files.iter().zip(["db2", "db3"]) {
             punch(file)?;
-            storctl(cluster, &export)?;
+            cluster.storctl_line(&export)?;
             ensure!(fs::read(&image)? == fixture.content, "the export differs");
             fs::remove_file(&image)?;
             fixture.scrub()?;
 
             punch(file)?;
             back_up(cluster, "db1@s")?;
-            storctl(
-                cluster,
-                &format!("backup restore db1@s --remote r --as {restored}"),
-            )?;
+            cluster.storctl_line(&format!("backup restore db1@s --remote r --as {restored}"))?;
             // The restore has built a table.
             let volume = Volume::of(cluster, restored);
             for replica in volume.wait_in_sync()?.replicas {
                 flip(&volume.files(&replica.node)?.0, MIB)?;
             }
             fixture.check(restored, Some(MIB))?;
-            storctl(cluster, "backup delete db1@s --remote r --yes")?;
+            cluster.storctl_line("backup delete db1@s --remote r --yes")?;
             fixture.scrub()?;
         }
         for (file, offset) in fixture.files.iter().zip([0, 8192]) {
             flip(file, offset)?;
         }
-        storctl(cluster, &export)?;
+        cluster.storctl_line(&export)?;
         ensure!(
             fs::read(&image)? == fixture.content,
             "the export of two damaged replicas differs"
@@ -209,7 +206,7 @@ fn rebuild_finishes_without_a_good_copy_and_keeps_the_sector_damaged() -> anyhow
             "both snapshot replicas are known to be damaged",
             || Ok(cluster.run(cluster.client().snapshot("db1", "s"))?.reason == "damaged on s1 and s2"),
         )?;
-        storctl(cluster, "volume create db2 --from-snapshot db1@s")?;
+        cluster.storctl_line("volume create db2 --from-snapshot db1@s")?;
         fixture.check("db2", Some(MIB))?;
 
         // The disk returns the right data again.
@@ -230,10 +227,10 @@ fn damage_that_a_reader_finds_in_a_snapshot_is_repaired_in_its_volume_too() -> a
             flip(snapshot, offset)?;
             replicas.push(data);
         }
-        storctl(
-            cluster,
-            &format!("volume export db1@s {}/image", cluster.scratch().display()),
-        )?;
+        cluster.storctl_line(&format!(
+            "volume export db1@s {}/image",
+            cluster.scratch().display()
+        ))?;
         let content = noise(3, SIZE);
         wait::until(wait::LONG, "the volume is repaired", || {
             Ok(volume.get()?.scrub.is_some()
@@ -260,7 +257,7 @@ fn scrub_confirms_a_snapshot_whose_replicas_agree() -> anyhow::Result<()> {
         volume.wait_in_sync()?;
         create_snapshot(cluster, "db1", "s")?;
         wait_for_snapshot_replicas(cluster, "db1", "s", &NODES)?;
-        let scrub = || storctl(cluster, "volume scrub db1 --wait --rate 1Gi");
+        let scrub = || cluster.storctl_line("volume scrub db1 --wait --rate 1Gi");
         ensure!(!scrub()?.contains("not fully verified"));
 
         let files = snapshot_files(cluster)?;
@@ -271,10 +268,10 @@ fn scrub_confirms_a_snapshot_whose_replicas_agree() -> anyhow::Result<()> {
             ensure!(fs::read(file)? == content.repeat(16));
         }
 
-        storctl(cluster, "volume create db2 8Mi --checksums off")?;
+        cluster.storctl_line("volume create db2 8Mi --checksums off")?;
         create_snapshot(cluster, "db2", "s")?;
-        storctl(cluster, "volume set db2 --checksums on --wait")?;
-        let summary = storctl(cluster, "volume scrub db2 --wait")?;
+        cluster.storctl_line("volume set db2 --checksums on --wait")?;
+        let summary = cluster.storctl_line("volume scrub db2 --wait")?;
         ensure!(!summary.contains("not fully verified"), "{summary}");
         Ok(())
     })

@@ -23,12 +23,6 @@ fn with(test: impl FnOnce(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()>
     })
 }
 
-fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(status == 0, "{line}: {stdout} {stderr}");
-    Ok(stdout)
-}
-
 /// A volume with a mounted file system.
 struct Mounted<'a> {
     cluster: &'a Cluster,
@@ -66,11 +60,9 @@ impl<'a> Mounted<'a> {
     }
 
     fn request(&self) -> anyhow::Result<()> {
-        storctl(
-            self.cluster,
-            &format!("snapshot create {}@a --freeze --no-wait", self.name),
-        )
-        .map(drop)
+        self.cluster
+            .storctl_line(&format!("snapshot create {}@a --freeze --no-wait", self.name))
+            .map(drop)
     }
 
     fn request_and_pause(
@@ -134,10 +126,10 @@ fn group_has_unsynced_data_and_skips_volumes_that_are_not_mounted() -> anyhow::R
             fs::write(format!("{}/data", one.at), "not synced")?;
         }
         let names: Vec<_> = all.iter().map(|one| format!("{}@a", one.name)).collect();
-        let output = storctl(
-            cluster,
-            &format!("snapshot create --freeze detached@a {}", names.join(" ")),
-        )?;
+        let output = cluster.storctl_line(&format!(
+            "snapshot create --freeze detached@a {}",
+            names.join(" ")
+        ))?;
         ensure!(
             output.matches("file system frozen").count() == all.len() && output.contains("not frozen"),
             "{output}"
@@ -147,16 +139,22 @@ fn group_has_unsynced_data_and_skips_volumes_that_are_not_mounted() -> anyhow::R
             let (name, data) = (&one.name, format!("{}/data", one.at));
             fs::remove_file(&data)?;
             one.unmount()?;
-            ensure!(storctl(cluster, &format!("snapshot create {name}@b --freeze"))?.contains("not frozen"));
+            ensure!(
+                cluster
+                    .storctl_line(&format!("snapshot create {name}@b --freeze"))?
+                    .contains("not frozen")
+            );
             let volume = Volume::of(cluster, name);
             volume.detach(CLIENT)?;
-            storctl(cluster, &format!("snapshot rollback {name}@a --yes"))?;
+            cluster.storctl_line(&format!("snapshot rollback {name}@a --yes"))?;
             volume.attach(CLIENT, "fuse", false)?;
             run_ok("mount", &[&one.device, &one.at])?;
             ensure!(fs::read_to_string(data)? == "not synced");
         }
-        storctl(cluster, "snapshot create detached@plain")?;
-        let refusal = storctl(cluster, "snapshot create detached@plain --freeze").unwrap_err();
+        cluster.storctl_line("snapshot create detached@plain")?;
+        let refusal = cluster
+            .storctl_line("snapshot create detached@plain --freeze")
+            .unwrap_err();
         ensure!(refusal.to_string().contains("without a freeze"), "{refusal}");
         Ok(())
     })
@@ -177,13 +175,10 @@ fn schedule_freezes_a_mount_in_another_namespace() -> anyhow::Result<()> {
             .spawn()?;
         container.stdout.take().unwrap().read_exact(&mut [0])?;
         run_ok("umount", &[&one.at])?;
-        storctl(
-            cluster,
-            &format!(
-                "schedule create often --freeze --keep 1 --volume {} --cron *\t*\t*\t*\t*",
-                one.name
-            ),
-        )?;
+        cluster.storctl_line(&format!(
+            "schedule create often --freeze --keep 1 --volume {} --cron *\t*\t*\t*\t*",
+            one.name
+        ))?;
         wait::until(wait::LONG, "a frozen snapshot exists", || {
             let all = cluster.run(cluster.client().snapshots_with_details(&Filter::default()))?;
             Ok(all.iter().any(|one| one.freeze == Some(SnapshotFreeze::Frozen)))
@@ -257,7 +252,8 @@ fn file_system_is_thawed_after_the_satellite_or_its_guard_is_killed() -> anyhow:
         one.wait_thawed()?;
         one.expect_failure("the satellite restarted")?;
         ensure!(
-            storctl(cluster, &format!("snapshot create {}@a --freeze", one.name))?
+            cluster
+                .storctl_line(&format!("snapshot create {}@a --freeze", one.name))?
                 .contains("file system frozen")
         );
         Ok(())

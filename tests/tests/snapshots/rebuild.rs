@@ -10,9 +10,7 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::consistency::{
-    compare_replicas, create_snapshot, delete_all_and_check_no_leaks, snapshot_files, storctl_ok as ask,
-};
+use super::consistency::{compare_replicas, create_snapshot, delete_all_and_check_no_leaks, snapshot_files};
 
 /// Waits until a snapshot has replicas on exactly these nodes.
 pub(super) fn wait_for_snapshot_replicas(
@@ -85,7 +83,7 @@ fn offline_replica_rebuilds_all_missed_snapshots() -> anyhow::Result<()> {
             contents.push(compare_replicas(cluster, &snapshot)?);
         }
         ensure!(contents[0] != contents[1], "both snapshots have the same content");
-        println!("{}", ask(cluster, &["snapshot", "list"])?);
+        println!("{}", cluster.storctl_ok(&["snapshot", "list"])?);
         cluster.wait_healthy()?;
         writer.stop()?;
         volume.detach(CLIENT)?;
@@ -111,7 +109,7 @@ fn offline_replica_rebuilds_all_missed_snapshots() -> anyhow::Result<()> {
         restored_volume.verify_replicas(&before)?;
         cluster.start_again(&["s1"])?;
         cluster.wait_healthy()?;
-        ask(cluster, &["replica", "remove", "db1", "--node", "s1", "--yes"])?;
+        cluster.storctl_ok(&["replica", "remove", "db1", "--node", "s1", "--yes"])?;
         for (name, contents) in ["first", "second"].iter().zip(contents) {
             let snapshot = wait_for_snapshot_replicas(cluster, "db1", name, &["s2"])?;
             ensure!(
@@ -185,29 +183,23 @@ fn snapshots_follow_moved_replica_and_last_one_is_preserved() -> anyhow::Result<
     let name = "snapshots_follow_moved_replica_and_last_one_is_preserved";
     super::with_setup(name, Setup::THREE_CONTROLLERS, |cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
-        ask(
-            cluster,
-            &["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"],
-        )?;
+        cluster.storctl_ok(&["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"])?;
         let medium = volume.attach_socket()?;
         let before = volume.fill(&medium, 128)?;
         create_snapshot(cluster, "db1", "a")?;
         let writer = Writer::resume(&medium, OnLoss::Fail, before.clone())?;
         writer.wait_for(200)?;
         create_snapshot(cluster, "db1", "b")?;
-        ask(
-            cluster,
-            &[
-                "replica",
-                "move",
-                "db1",
-                "--from",
-                "s1",
-                "--to",
-                "s3",
-                "--no-wait",
-            ],
-        )?;
+        cluster.storctl_ok(&[
+            "replica",
+            "move",
+            "db1",
+            "--from",
+            "s1",
+            "--to",
+            "s3",
+            "--no-wait",
+        ])?;
         cluster.kill(&["s3"])?;
         let leader = cluster.leader()?;
         cluster.kill(&[&leader])?;
@@ -227,22 +219,19 @@ fn snapshots_follow_moved_replica_and_last_one_is_preserved() -> anyhow::Result<
         volume.detach(CLIENT)?;
         // Reduce the volume to one replica. Any snapshots that it lacks are rebuilt before those of the other
         // replica are deleted.
-        ask(cluster, &["replica", "remove", "db1", "--node", "s3", "--yes"])?;
+        cluster.storctl_ok(&["replica", "remove", "db1", "--node", "s3", "--yes"])?;
         let snapshot = wait_for_snapshot_replicas(cluster, "db1", "a", &["s2"])?;
         compare_replicas(cluster, &snapshot)?;
         // Move the remaining replica, which holds the last snapshot replicas.
-        let plan = ask(cluster, &["node", "drain", "s2", "--dry-run"])?;
+        let plan = cluster.storctl_ok(&["node", "drain", "s2", "--dry-run"])?;
         ensure!(plan.contains("replica of snapshot db1@a on s2"), "{plan}");
         let (status, _, stderr) = cluster.storctl(&["pool", "delete", "sp01", "--node", "s2", "--yes"])?;
         ensure!(
             status != 0,
             "a pool with the last snapshot replicas was deleted: {stderr}"
         );
-        ask(
-            cluster,
-            &["pool", "set", "sp01", "--node", "s1", "--tag", "for-db1"],
-        )?;
-        ask(cluster, &["node", "drain", "s2"])?;
+        cluster.storctl_ok(&["pool", "set", "sp01", "--node", "s1", "--tag", "for-db1"])?;
+        cluster.storctl_ok(&["node", "drain", "s2"])?;
         let snapshot = cluster.run(cluster.client().snapshot("db1", "a"))?;
         ensure!(
             snapshot.copies.len() == 1 && snapshot.copies[0].node != "s2",
@@ -250,7 +239,7 @@ fn snapshots_follow_moved_replica_and_last_one_is_preserved() -> anyhow::Result<
         );
         let restored_volume = restore_single_replica(cluster, "db1", "a", "db2")?;
         restored_volume.verify_replicas(&before)?;
-        ask(cluster, &["node", "undrain", "s2"])?;
+        cluster.storctl_ok(&["node", "undrain", "s2"])?;
         cluster.wait_healthy()?;
         delete_all_and_check_no_leaks(cluster)
     })

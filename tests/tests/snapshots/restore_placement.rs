@@ -5,18 +5,12 @@ use std::fs::{self, File};
 use anyhow::ensure;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use stor_api::objects::{PoolState, Volume as ApiVolume};
-use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::cluster::CLIENT;
 use stor_tests::history::History;
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, wait};
 
 use super::consistency::create_snapshot;
-
-fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<()> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    ensure!(status == 0, "{line}: {stdout}{stderr}");
-    Ok(())
-}
 
 /// Waits until no replica of the volume is moving.
 pub(super) fn wait_for_moves(volume: &Volume<'_>) -> anyhow::Result<ApiVolume> {
@@ -50,7 +44,7 @@ fn clones_of_one_image_spread_over_the_cluster() -> anyhow::Result<()> {
         create_snapshot(cluster, "gold", "v1")?;
         let mut nodes = Vec::new();
         for name in ["vm1", "vm2", "vm3", "vm4", "vm5", "vm6"] {
-            storctl(cluster, &format!("volume create {name} --from-snapshot gold@v1"))?;
+            cluster.storctl_line(&format!("volume create {name} --from-snapshot gold@v1"))?;
             let clone = Volume::of(cluster, name);
             nodes.extend(wait_for_moves(&clone)?.replicas.into_iter().map(|one| one.node));
             clone.verify_replicas(&history)?;
@@ -76,13 +70,10 @@ fn restore_from_full_pool(reported: bool) -> anyhow::Result<()> {
         let small = cluster.scratch().join("small");
         fs::create_dir(&small)?;
         reflink::XFS.mount_with_size(&small, 320 << 20)?;
-        storctl(
-            cluster,
-            &format!("pool create small --node s1 --dir {}", small.display()),
-        )?;
+        cluster.storctl_line(&format!("pool create small --node s1 --dir {}", small.display()))?;
         // Delete the other pool of s1, so that the data has to cross the network.
-        storctl(cluster, "pool delete sp01 --node s1 --yes")?;
-        storctl(cluster, "volume create gold 16Mi --pool small --replicas 1")?;
+        cluster.storctl_line("pool delete sp01 --node s1 --yes")?;
+        cluster.storctl_line("volume create gold 16Mi --pool small --replicas 1")?;
         let history = Volume::of(cluster, "gold").fill_and_detach(256)?;
         create_snapshot(cluster, "gold", "v1")?;
         let space = statvfs(&small)?;
@@ -98,10 +89,7 @@ fn restore_from_full_pool(reported: bool) -> anyhow::Result<()> {
             Ok(!reported || pool.state == PoolState::Failed)
         })?;
 
-        storctl(
-            cluster,
-            "volume create late 32Mi --from-snapshot gold@v1 --replicas 2",
-        )?;
+        cluster.storctl_line("volume create late 32Mi --from-snapshot gold@v1 --replicas 2")?;
         let late = Volume::of(cluster, "late");
         let mut nodes: Vec<String> = wait_for_moves(&late)?
             .replicas

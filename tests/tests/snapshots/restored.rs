@@ -112,11 +112,6 @@ pub(super) fn snapshot_lifecycle(cluster: &Cluster) -> anyhow::Result<()> {
 fn restore_into_another_pool_keeps_requested_min_in_sync() -> anyhow::Result<()> {
     let test = "restore_into_another_pool_keeps_requested_min_in_sync";
     super::with(test, |cluster| {
-        let storctl = |line: &str| {
-            let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-            ensure!(status == 0, "{line}: {stdout}{stderr}");
-            Ok(())
-        };
         let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
         let mut history = volume.fill(&volume.attach_socket()?, SLOTS)?;
         create_snapshot(cluster, "db1", "first")?;
@@ -124,12 +119,14 @@ fn restore_into_another_pool_keeps_requested_min_in_sync() -> anyhow::Result<()>
         for node in ["s2", "s3"] {
             let dir = cluster.dir().join(format!("other-{node}"));
             std::fs::create_dir(&dir)?;
-            storctl(&format!(
+            cluster.storctl_line(&format!(
                 "pool create other --node {node} --dir {}",
                 dir.display()
             ))?;
         }
-        storctl("volume create db2 --from-snapshot db1@first --pool other --replicas 2 --min-in-sync 2")?;
+        cluster.storctl_line(
+            "volume create db2 --from-snapshot db1@first --pool other --replicas 2 --min-in-sync 2",
+        )?;
         let restored = Volume::of(cluster, "db2");
         let info = wait::that(
             wait::LONG,

@@ -11,9 +11,7 @@ fn schedule_takes_and_prunes_snapshots_across_a_leader_change() -> anyhow::Resul
     cluster::with_three_controllers(|cluster| {
         let storctl = |line: &str, more: &[&str]| {
             let args: Vec<&str> = line.split(' ').chain(more.iter().copied()).collect();
-            let (status, stdout, stderr) = cluster.storctl(&args)?;
-            ensure!(status == 0, "{line}: {stdout} {stderr}");
-            Ok(stdout)
+            cluster.storctl_ok(&args)
         };
         // Waits until db1 has the user's snapshot and one other that is not `previous`, and returns that one.
         let next_snapshot = |previous: &str| {

@@ -8,7 +8,7 @@ use stor_tests::cluster::{CLIENT, Cluster, POOL, STORAGE, Setup};
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, skip};
 
-use super::consistency::{create_snapshot, storctl_ok};
+use super::consistency::create_snapshot;
 use super::rebuild::{restore_single_replica, wait_for_snapshot_replicas};
 
 const MIB: usize = 1 << 20;
@@ -51,12 +51,11 @@ pub(crate) fn check_sparse_rebuild(
     nodes: &[&str],
     gibibytes: u64,
 ) -> anyhow::Result<()> {
-    let storctl = |line: String| storctl_ok(cluster, &line.split(' ').collect::<Vec<_>>());
     for node in nodes {
-        storctl(format!("pool set {pool} --node {node} --overprovision 1000"))?;
+        cluster.storctl_line(&format!("pool set {pool} --node {node} --overprovision 1000"))?;
     }
     let (name, size) = (format!("v{gibibytes}"), gibibytes << 30);
-    storctl(format!(
+    cluster.storctl_line(&format!(
         "volume create {name} {gibibytes}Gi --replicas 1 --pool {pool}"
     ))?;
     let volume = Volume::of(cluster, &name);
@@ -79,7 +78,7 @@ pub(crate) fn check_sparse_rebuild(
 
     volume.attach_socket()?;
     let start = Instant::now();
-    storctl(format!("replica add {name} --node {to} --no-wait"))?;
+    cluster.storctl_line(&format!("replica add {name} --node {to} --no-wait"))?;
     volume.wait_membership(to, true)?;
     println!("{gibibytes} GiB: the resync took {:?}", start.elapsed());
     let start = Instant::now();
@@ -89,7 +88,7 @@ pub(crate) fn check_sparse_rebuild(
     println!("{gibibytes} GiB: the snapshot rebuild took {:?}", start.elapsed());
     volume.detach(CLIENT)?;
 
-    storctl(format!("replica remove {name} --node {from} --yes"))?;
+    cluster.storctl_line(&format!("replica remove {name} --node {from} --yes"))?;
     wait_for_snapshot_replicas(cluster, &name, "old", &[to])?;
     verify(volume, size, 2)?;
     let restored = format!("{name}-old");

@@ -6,7 +6,7 @@ use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
-use super::{Load, device_name, storctl, wait_outdated};
+use super::{Load, device_name, wait_outdated};
 
 /// Restarts a satellite as another build, whose engines have this fault.
 fn install(cluster: &Cluster, node: &str, build: &str, fault: &str) -> anyhow::Result<()> {
@@ -41,7 +41,7 @@ fn broken_canary_is_rolled_back_without_io_error() -> anyhow::Result<()> {
         for fault in ["exit", "crash"] {
             install(cluster, CLIENT, fault, fault)?;
             let before = wait_outdated(cluster, 3)?;
-            let output = storctl(cluster, "engine upgrade --canary 2 --soak 1h", 1)?;
+            let output = cluster.storctl_exits("engine upgrade --canary 2 --soak 1h", 1)?;
             ensure!(
                 output.contains(&format!("volume {name} on {CLIENT} failed")) && output.contains("2 of 2")
             );
@@ -60,8 +60,16 @@ fn broken_canary_is_rolled_back_without_io_error() -> anyhow::Result<()> {
             "an engine followed a broken canary"
         );
         cluster.wait_healthy()?;
-        ensure!(storctl(cluster, "status", 0)?.contains("the last upgrade was aborted"));
-        ensure!(storctl(cluster, "event list", 0)?.contains("engine-upgrade-aborted"));
+        ensure!(
+            cluster
+                .storctl_exits("status", 0)?
+                .contains("the last upgrade was aborted")
+        );
+        ensure!(
+            cluster
+                .storctl_exits("event list", 0)?
+                .contains("engine-upgrade-aborted")
+        );
         load.finish()
     })
 }
@@ -74,21 +82,39 @@ fn upgrade_survives_a_leader_change_and_is_rolled_back_on_request() -> anyhow::R
             return Ok(());
         };
         attach_other(cluster, "u", CLIENT)?;
-        ensure!(storctl(cluster, "engine upgrade", 0)?.contains("no engine was upgraded"));
+        ensure!(
+            cluster
+                .storctl_exits("engine upgrade", 0)?
+                .contains("no engine was upgraded")
+        );
         install(cluster, CLIENT, "new", "")?;
         wait_outdated(cluster, 2)?;
-        storctl(cluster, "engine upgrade --batch 0", 2)?;
-        storctl(cluster, "engine upgrade missing", 3)?;
-        ensure!(storctl(cluster, "engine upgrade --dry-run", 0)?.lines().count() == 3);
+        cluster.storctl_exits("engine upgrade --batch 0", 2)?;
+        cluster.storctl_exits("engine upgrade missing", 3)?;
+        ensure!(
+            cluster
+                .storctl_exits("engine upgrade --dry-run", 0)?
+                .lines()
+                .count()
+                == 3
+        );
 
-        storctl(cluster, "engine upgrade --soak 1h --no-wait", 0)?;
+        cluster.storctl_line("engine upgrade --soak 1h --no-wait")?;
         wait_outdated(cluster, 1)?;
-        ensure!(storctl(cluster, "status", 0)?.contains("of 2 engines upgraded"));
-        storctl(cluster, "engine upgrade u", 4)?;
-        ensure!(storctl(cluster, "engine rollback", 0)?.contains("1 engine rolled back"));
+        ensure!(
+            cluster
+                .storctl_exits("status", 0)?
+                .contains("of 2 engines upgraded")
+        );
+        cluster.storctl_exits("engine upgrade u", 4)?;
+        ensure!(
+            cluster
+                .storctl_exits("engine rollback", 0)?
+                .contains("1 engine rolled back")
+        );
         wait_outdated(cluster, 2)?;
 
-        storctl(cluster, "engine upgrade --soak 2s --no-wait", 0)?;
+        cluster.storctl_line("engine upgrade --soak 2s --no-wait")?;
         let leader = cluster.leader()?;
         cluster.kill(&[&leader])?;
         wait::until(wait::LONG, "the upgrade has finished", || {
@@ -98,10 +124,14 @@ fn upgrade_survives_a_leader_change_and_is_rolled_back_on_request() -> anyhow::R
         })?;
         cluster.start_again(&[&leader])?;
         wait_outdated(cluster, 0)?;
-        storctl(cluster, "engine rollback u", 0)?;
+        cluster.storctl_line("engine rollback u")?;
         wait_outdated(cluster, 1)?;
-        ensure!(storctl(cluster, "engine list --outdated -o name", 0)? == "u/k1\n");
-        ensure!(storctl(cluster, "audit list", 0)?.contains("roll-back-engines u"));
+        ensure!(cluster.storctl_exits("engine list --outdated -o name", 0)? == "u/k1\n");
+        ensure!(
+            cluster
+                .storctl_exits("audit list", 0)?
+                .contains("roll-back-engines u")
+        );
         load.finish()
     })
 }

@@ -7,7 +7,6 @@ mod release;
 mod scripts;
 mod sites;
 
-use anyhow::ensure;
 use stor_api::client::Filter;
 use stor_api::objects::Engine;
 use stor_tests::cluster::{CLIENT, Cluster};
@@ -52,18 +51,6 @@ impl<'a> Load<'a> {
 /// A volume name that is unique on the machine, because all its clusters share one device directory.
 fn device_name() -> String {
     format!("t{}", std::process::id())
-}
-
-/// Runs `storctl`, checks its exit status, and returns its standard output and standard error.
-fn storctl(cluster: &Cluster, line: &str, expected: i32) -> anyhow::Result<String> {
-    let (status, stdout, stderr) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
-    let output = format!("{stdout}{stderr}");
-    println!("$ storctl {line}\n{output}");
-    ensure!(
-        status == expected,
-        "storctl {line} exited with {status}: {output}"
-    );
-    Ok(output)
 }
 
 /// Waits until every engine is reported, and exactly `outdated` of them are outdated and fit for an upgrade.

@@ -12,7 +12,7 @@ use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{Load, device_name, storctl, wait_outdated};
+use super::{Load, device_name, wait_outdated};
 use crate::certificate;
 
 /// Environment variable that names the directory with the programs, in a subdirectory for each version.
@@ -145,9 +145,9 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
         // A release that can freeze must do so at every step. An older one must refuse.
         let try_freeze = |line: &str, status, refusal: &str| {
             if features.contains(Features::FREEZE) {
-                storctl(cluster, line, 0)?;
+                cluster.storctl_line(line)?;
             } else {
-                ensure!(storctl(cluster, line, status)?.contains(refusal));
+                ensure!(cluster.storctl_exits(line, status)?.contains(refusal));
             }
             anyhow::Ok(())
         };
@@ -156,15 +156,19 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
         try_freeze(&freeze, 2, "freeze")?;
 
         restart("c1")?;
-        storctl(cluster, "controller transfer-leader c1", 0)?;
+        cluster.storctl_line("controller transfer-leader c1")?;
         wait_skew(
             cluster,
             &[controller_skew.as_slice(), satellite_skew.as_slice()].concat(),
         )?;
         cluster.wait_healthy()?;
-        storctl(cluster, "status", 0)?;
+        cluster.storctl_line("status")?;
         if !can_upgrade_engines {
-            ensure!(storctl(cluster, "engine upgrade", 4)?.contains("until every controller is upgraded"));
+            ensure!(
+                cluster
+                    .storctl_exits("engine upgrade", 4)?
+                    .contains("until every controller is upgraded")
+            );
         }
         let schedule = format!("schedule create daily --cron @daily --keep 1 --volume {name} --freeze");
         try_freeze(&schedule, 4, "until every controller is upgraded")?;
@@ -173,7 +177,11 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
 
         STORAGE.into_iter().try_for_each(restart)?;
         if !can_upgrade_engines {
-            ensure!(storctl(cluster, "engine upgrade", 0)?.contains("the satellite of node k1 is too old"));
+            ensure!(
+                cluster
+                    .storctl_exits("engine upgrade", 0)?
+                    .contains("the satellite of node k1 is too old")
+            );
         }
         try_freeze(&freeze, 4, "too old to freeze")?;
         restart(CLIENT)?;
@@ -187,7 +195,7 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             load.volume
                 .wait_checksums("has kept them", |status| status.state == ChecksumState::On)?;
         } else {
-            storctl(cluster, &format!("volume set {name} --checksums on"), 0)?;
+            cluster.storctl_line(&format!("volume set {name} --checksums on"))?;
             load.volume.wait_checksums("waits for its engine", |status| {
                 status.reason.contains("engine on node k1 is too old")
             })?;
@@ -198,8 +206,8 @@ fn upgrade(release: &Release) -> anyhow::Result<()> {
             ("upgrade --soak 1s", 0),
         ] {
             wait_outdated(cluster, 1 - outdated)?;
-            storctl(cluster, "engine list", 0)?;
-            storctl(cluster, &format!("engine {command}"), 0)?;
+            cluster.storctl_line("engine list")?;
+            cluster.storctl_line(&format!("engine {command}"))?;
             wait_outdated(cluster, outdated)?;
             load.writer.wait_for(100)?;
         }
@@ -241,7 +249,11 @@ fn satellite_of_0_2_0_refuses_a_replica_with_checksums() -> anyhow::Result<()> {
                 .any(|one| one.state == ReplicaState::Failed && one.reason.contains("version")))
         })?;
         cluster.install_this_build()?;
-        ensure!(storctl(cluster, "volume create db2 8Mi --checksums on", 4)?.contains("node s1 is too old"));
+        ensure!(
+            cluster
+                .storctl_exits("volume create db2 8Mi --checksums on", 4)?
+                .contains("node s1 is too old")
+        );
         Volume::create(cluster, "db2", 8 << 20, &["s2", "s3"])?
             .wait_checksums("has none", |status| status.state == ChecksumState::Off)?;
         cluster.terminate("s1")?;

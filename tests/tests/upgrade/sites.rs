@@ -6,13 +6,12 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use super::release::programs;
-use super::storctl;
 use crate::backups::{check_replicas, digest, fill};
 
 const VOLUMES: [&str; 2] = ["db1", "log1"];
 
 fn ok(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
-    storctl(cluster, &format!("{line} --timeout 150s"), 0)
+    cluster.storctl_exits(&format!("{line} --timeout 150s"), 0)
 }
 
 fn write(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ const USAGE: &str =
 
 fn execute(rig: &mut Rig<'_>, line: &str) -> anyhow::Result<()> {
     match line.split_once(' ').unwrap_or((line, "")) {
-        ("storctl", words) => print!("{}", rig.storctl(words)?),
+        ("storctl", words) => print!("{}", rig.cluster.storctl_line(words)?),
         ("create", _) => rig.create_targets()?,
         ("connect", _) => rig.connect()?,
         ("freeze", name) => rig.vm(name)?.freeze()?,

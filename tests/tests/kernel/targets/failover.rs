@@ -17,7 +17,8 @@ type Event = fn(&mut Rig<'_>, &str, &str) -> anyhow::Result<[Written; 2]>;
 fn planned_move(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
     let load = Load::start(rig)?;
     for Protocol { name, .. } in PROTOCOLS {
-        rig.storctl(&format!("target move {name} --to {to}"))?;
+        rig.cluster
+            .storctl_line(&format!("target move {name} --to {to}"))?;
     }
     rig.wait_standby(from)?;
     load.verify(rig)
@@ -25,7 +26,7 @@ fn planned_move(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Writ
 
 fn drain(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
     let load = Load::start(rig)?;
-    rig.storctl(&format!("node drain {from}"))?;
+    rig.cluster.storctl_line(&format!("node drain {from}"))?;
     for protocol in PROTOCOLS {
         let target = rig.target(protocol)?;
         ensure!(
@@ -33,7 +34,7 @@ fn drain(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]
             "the drain has returned early: {target:?}"
         );
     }
-    rig.storctl(&format!("node undrain {from}"))?;
+    rig.cluster.storctl_line(&format!("node undrain {from}"))?;
     rig.wait_standby(from)?;
     load.verify(rig)
 }
@@ -54,13 +55,15 @@ fn power_cut(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written
 /// The gateway holds one of three replicas of each volume, as in a cluster of three machines. It needs a pool.
 fn power_cut_with_replica(rig: &mut Rig<'_>, from: &str, to: &str) -> anyhow::Result<[Written; 2]> {
     for Protocol { name, .. } in PROTOCOLS {
-        rig.storctl(&format!("replica add {name} --node {from}"))?;
+        rig.cluster
+            .storctl_line(&format!("replica add {name} --node {from}"))?;
         Volume::of(rig.cluster, name).wait_membership(from, true)?;
     }
     let written = power_cut(rig, from, to)?;
     for Protocol { name, .. } in PROTOCOLS {
         Volume::of(rig.cluster, name).wait_in_sync()?;
-        rig.storctl(&format!("replica remove {name} --node {from} --yes"))?;
+        rig.cluster
+            .storctl_line(&format!("replica remove {name} --node {from} --yes"))?;
     }
     Ok(written)
 }
@@ -116,7 +119,8 @@ fn restart_agent(rig: &mut Rig<'_>, gateway: &str) -> anyhow::Result<()> {
         // This command waits for the new agent to apply it.
         for Protocol { name, initiator, .. } in PROTOCOLS {
             let change = if signal == "TERM" { "allow" } else { "disallow" };
-            rig.storctl(&format!("target set {name} --{change} {initiator}2"))?;
+            rig.cluster
+                .storctl_line(&format!("target set {name} --{change} {initiator}2"))?;
         }
         rig.wait_serving(gateway)?;
     }
@@ -157,7 +161,7 @@ fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Resul
         // Two rounds fence both an nbd and a ublk device. The freeze is last, so that a stale write to a single
         // replica would remain for the comparison.
         run_events(rig, 2, &[("dead-agent", dead_agent), ("frozen", frozen_gateway)])?;
-        let log = rig.storctl("event list --limit 0 -o json")?;
+        let log = rig.cluster.storctl_line("event list --limit 0 -o json")?;
         ensure!(
             log.contains("target-failed-over"),
             "no event reports a failover: {log}"
@@ -178,7 +182,7 @@ fn pauses() -> anyhow::Result<()> {
         rig.connect()?;
         for gateway in GATEWAYS {
             rig.run(gateway, "mkdir /var/lib/stor/pool && sync")?;
-            rig.storctl(&format!(
+            rig.cluster.storctl_line(&format!(
                 "pool create {POOL} --node {gateway} --dir /var/lib/stor/pool --tag for-iscsi --tag for-nvme-tcp"
             ))?;
         }

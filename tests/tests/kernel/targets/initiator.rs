@@ -72,7 +72,9 @@ pub(super) fn set_up(vm: &mut Vm, shared: &Path) -> anyhow::Result<()> {
 impl Rig<'_> {
     /// The commands that `storctl target describe` prints, as a script that stops at the first failure.
     pub(super) fn connect_script(&self, protocol: Protocol) -> anyhow::Result<String> {
-        let text = self.storctl(&format!("target describe {} --show-secrets", protocol.name))?;
+        let text = self
+            .cluster
+            .storctl_line(&format!("target describe {} --show-secrets", protocol.name))?;
         let is_command = |line: &&str| line.trim_start().starts_with(protocol.command);
         let commands: Vec<_> = text.lines().filter(is_command).collect();
         ensure!(!commands.is_empty(), "no command is shown:\n{text}");

@@ -67,16 +67,17 @@ fn only_listed_initiators_with_their_secret_connect(
         absent,
     )?;
 
-    rig.storctl(&format!("target set {name} --rotate-secret {initiator}"))?;
+    rig.cluster
+        .storctl_line(&format!("target set {name} --rotate-secret {initiator}"))?;
     rig.secret(protocol)?;
     check_login_refused(rig, protocol, &script, wrong)?;
 
     let script = rig.connect_script(protocol)?;
-    rig.storctl(&format!(
+    rig.cluster.storctl_line(&format!(
         "target set {name} --allow {initiator}2 --disallow {initiator}"
     ))?;
     check_login_refused(rig, protocol, &script, unlisted)?;
-    rig.storctl(&format!(
+    rig.cluster.storctl_line(&format!(
         "target set {name} --allow {initiator} --disallow {initiator}2"
     ))?;
     rig.secret(protocol).map(drop)
@@ -86,7 +87,8 @@ fn initiators_see_growth(rig: &mut Rig<'_>) -> anyhow::Result<()> {
     let size = VOLUME_BYTES + (16 << 20);
     for protocol in PROTOCOLS {
         let Protocol { name, device, .. } = protocol;
-        rig.storctl(&format!("volume resize {name} {}Mi", size >> 20))?;
+        rig.cluster
+            .storctl_line(&format!("volume resize {name} {}Mi", size >> 20))?;
         let rescan = if protocol == ISCSI {
             "iscsiadm -m session --rescan;"
         } else {
@@ -118,8 +120,8 @@ fn targets_admit_conform_grow_and_leave_nothing() -> anyhow::Result<()> {
         }
         rig.connect()?;
         let load = Load::start(rig)?;
-        check_refused(rig.storctl("target move nvme-tcp --to g2"), "nvmet")?;
-        rig.storctl("target move iscsi --to g2")?;
+        check_refused(rig.cluster.storctl_line("target move nvme-tcp --to g2"), "nvmet")?;
+        rig.cluster.storctl_line("target move iscsi --to g2")?;
         initiators_see_growth(rig)?;
         load.verify(rig)?;
         rig.delete_targets()

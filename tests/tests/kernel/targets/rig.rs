@@ -134,18 +134,6 @@ impl Rig<'_> {
             .map(drop)
     }
 
-    /// Runs `storctl` with the words of `line`. An error contains its message.
-    pub(super) fn storctl(&self, line: &str) -> anyhow::Result<String> {
-        let (status, stdout, stderr) = self
-            .cluster
-            .storctl(&line.split_whitespace().collect::<Vec<_>>())?;
-        ensure!(
-            status == 0,
-            "storctl exited with status {status}: {stdout}{stderr}"
-        );
-        Ok(stdout)
-    }
-
     pub(super) fn address(&self, protocol: Protocol) -> anyhow::Result<String> {
         Ok(self
             .cluster
@@ -169,7 +157,7 @@ impl Rig<'_> {
         wait::that(
             wait::LONG,
             "the gateways have reported their protocols",
-            || match self.storctl(&line) {
+            || match self.cluster.storctl_line(&line) {
                 Err(error) if error.to_string().contains("has not reported") => Ok(Err(error.to_string())),
                 result => result.map(Ok),
             },
@@ -191,7 +179,7 @@ impl Rig<'_> {
 
     /// Returns the initiator's current secret, and remembers it for the search of the logs.
     pub(super) fn secret(&mut self, protocol: Protocol) -> anyhow::Result<String> {
-        let json = self.storctl(&format!(
+        let json = self.cluster.storctl_line(&format!(
             "target describe {} --show-secrets -o json",
             protocol.name
         ))?;
@@ -244,7 +232,7 @@ impl Rig<'_> {
 
     /// Checks that no target exists in the catalogue or on a gateway.
     pub(super) fn check_nothing_left(&mut self) -> anyhow::Result<()> {
-        let list = self.storctl("target list -o json")?;
+        let list = self.cluster.storctl_line("target list -o json")?;
         for Protocol { name, .. } in PROTOCOLS {
             ensure!(!list.contains(name), "a target remains: {list}");
             let attachments = Volume::of(self.cluster, name).get()?.attachments;
@@ -263,7 +251,8 @@ impl Rig<'_> {
         }
         for Protocol { name, .. } in PROTOCOLS {
             self.check_no_secret_in(&["target list", &format!("target describe {name}")])?;
-            self.storctl(&format!("target delete {name} --yes"))?;
+            self.cluster
+                .storctl_line(&format!("target delete {name} --yes"))?;
         }
         self.check_nothing_left()
     }
@@ -281,7 +270,8 @@ impl Rig<'_> {
 
     fn check_no_secret_in(&self, commands: &[&str]) -> anyhow::Result<()> {
         commands.iter().try_for_each(|command| {
-            let output = self.storctl(command)? + &self.storctl(&format!("{command} -o json"))?;
+            let output = self.cluster.storctl_line(command)?
+                + &self.cluster.storctl_line(&format!("{command} -o json"))?;
             self.secrets.check_not_in(command, output.as_bytes())
         })
     }

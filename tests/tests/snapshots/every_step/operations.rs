@@ -12,7 +12,7 @@ use stor_api::objects::{
 use stor_tests::cluster::Cluster;
 
 use super::{Group, SIZE};
-use crate::snapshots::consistency::{self, snapshot_files};
+use crate::snapshots::consistency::snapshot_files;
 
 /// The result of polling the cluster: `Ok` if it is in the expected state, otherwise a description of its
 /// current state.
@@ -79,7 +79,7 @@ pub(super) fn run(cluster: &Cluster, command: &[&str]) -> anyhow::Result<()> {
     let directory = extra_pool_dir(cluster).display().to_string();
     let args = command.iter();
     let args = args.map(|word| if *word == DIR { directory.as_str() } else { *word });
-    consistency::storctl_ok(cluster, &args.collect::<Vec<_>>()).map(drop)
+    cluster.storctl_ok(&args.collect::<Vec<_>>()).map(drop)
 }
 
 /// All operations. The volume `base` always exists, with replicas on s1 and s2 and a snapshot `base@kept`.

@@ -1,0 +1,50 @@
+//! `storctl` commands against a test cluster.
+
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+
+use super::Cluster;
+
+impl Cluster {
+    /// Runs `storctl` against the cluster. Returns its exit status, standard output and standard error.
+    pub fn storctl(&self, args: &[&str]) -> anyhow::Result<(i32, String, String)> {
+        let output = Command::new(self.root.join("bin/storctl"))
+            .args(args)
+            .env("STOR_URL", self.client.urls().join(","))
+            .stdin(Stdio::null())
+            .output()
+            .context("cannot run storctl")?;
+        Ok((
+            output.status.code().unwrap_or(-1),
+            String::from_utf8_lossy(&output.stdout).into_owned(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        ))
+    }
+
+    /// Runs a command that must succeed, and returns its standard output.
+    pub fn storctl_ok(&self, args: &[&str]) -> anyhow::Result<String> {
+        Ok(self.storctl_expecting(args, 0)?.0)
+    }
+
+    /// Like [`Self::storctl_ok`], with the words of a line.
+    pub fn storctl_line(&self, line: &str) -> anyhow::Result<String> {
+        self.storctl_ok(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// Runs a line that must exit with `status`, and returns both outputs.
+    pub fn storctl_exits(&self, line: &str, status: i32) -> anyhow::Result<String> {
+        let (stdout, stderr) =
+            self.storctl_expecting(&line.split_whitespace().collect::<Vec<_>>(), status)?;
+        Ok(stdout + &stderr)
+    }
+
+    fn storctl_expecting(&self, args: &[&str], expected: i32) -> anyhow::Result<(String, String)> {
+        let (status, stdout, stderr) = self.storctl(args)?;
+        ensure!(
+            status == expected,
+            "storctl {args:?} exited with {status}: {stdout}{stderr}"
+        );
+        Ok((stdout, stderr))
+    }
+}
