@@ -36,9 +36,9 @@ use crate::wire::VoteCall;
 
 type RpcError = RPCError<TypeConfig>;
 
-/// Minimum timeout for an append that carries entries, which waits for the follower's fsync. openraft
-/// suggests one heartbeat interval, but a disk that is busy for longer would then make the leader resend the
-/// same entries repeatedly.
+/// Minimum timeout for an append or a heartbeat. openraft suggests less than one heartbeat interval. A follower's
+/// disk that is busy for longer would then make the leader resend the same entries repeatedly, and a link with a
+/// longer queue would cost it its lease.
 const MIN_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last entry that each member has acknowledged, with the leader's vote at that time, by member id.
@@ -203,11 +203,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let (vote, previous) = (rpc.vote, rpc.prev_log_id);
         let last = rpc.last_log_id();
-        let timeout = if rpc.entries.is_empty() {
-            option.soft_ttl()
-        } else {
-            option.soft_ttl().max(MIN_APPEND_TIMEOUT)
-        };
+        let timeout = option.soft_ttl().max(MIN_APPEND_TIMEOUT);
         let request =
             crate::wire::encode_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
         let mut client = self.client()?;
