@@ -129,8 +129,14 @@ fn fio(uris: &[String], options: &[&str]) -> anyhow::Result<Vec<f64>> {
     // fio announces each connection before its report.
     let start = output.find('{').context("fio printed no report")?;
     let report: Value = serde_json::from_str(&output[start..])?;
-    let jobs = report["jobs"].as_array().context("the report has no jobs")?;
-    let bytes = |job: &Value| Some(job["read"]["io_bytes"].as_f64()? + job["write"]["io_bytes"].as_f64()?);
+    let jobs = report
+        .get("jobs")
+        .and_then(Value::as_array)
+        .context("the report has no jobs")?;
+    let bytes = |job: &Value| -> Option<f64> {
+        let sides = ["/read/io_bytes", "/write/io_bytes"].into_iter();
+        sides.map(|side| job.pointer(side)?.as_f64()).sum()
+    };
     let bytes: Option<Vec<f64>> = jobs.iter().map(bytes).collect();
     bytes
         .filter(|bytes| bytes.len() == uris.len())

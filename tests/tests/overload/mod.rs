@@ -1,4 +1,5 @@
 //! Clients that want ten times more than a disk or a link can give, while nothing fails.
+#![expect(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod disk_limit;
 mod load;
