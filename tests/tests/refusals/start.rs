@@ -280,6 +280,30 @@ fn quickstart_starts_without_a_corrupt_controller() -> anyhow::Result<()> {
     })
 }
 
+#[test]
+fn running_quickstart_prints_its_messages_as_separate_documents() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        cluster.stop_quickstart()?;
+        let errors = cluster.scratch().join("stderr");
+        let mut quickstart = Command::new(cluster.program("storctl"))
+            .args(["quickstart", "-o", "yaml", "--dir"])
+            .arg(cluster.dir())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&errors)?)
+            .spawn()?;
+        let reported = wait::until(wait::LONG, "the running quickstart has reported", || {
+            Ok(fs::read_to_string(&errors)?.contains("starting satellites"))
+        });
+        process::signal(quickstart.id().try_into()?, Signal::TERM, &cluster.dir())?;
+        ensure!(quickstart.wait()?.success());
+        reported?;
+        let text = fs::read_to_string(&errors)?;
+        let (_, later) = text.split_once("\n---\n").context("only one document")?;
+        ensure!(later.contains("stopping the cluster"), "{text}");
+        cluster.resume_quickstart()
+    })
+}
+
 /// Sets a version number in a JSON file, and returns the previous content of the file.
 fn set_version(path: &Path, key: &str, version: u32) -> anyhow::Result<String> {
     let before = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;

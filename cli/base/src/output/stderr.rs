@@ -5,6 +5,7 @@
 //! documents are also the input of other programs. The state is global, like the stream itself.
 
 use std::io::{IsTerminal as _, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use serde::Serialize;
@@ -15,6 +16,9 @@ use super::{Format, json, yaml};
 
 /// The lines that no document has reported yet. Unset if lines are printed at once.
 static HELD: OnceLock<Mutex<Vec<String>>> = OnceLock::new();
+/// The format in which each further line is printed at once, as a document of its own.
+static RELEASED: OnceLock<Format> = OnceLock::new();
+static HAS_DOCUMENT: AtomicBool = AtomicBool::new(false);
 
 #[derive(Serialize)]
 struct WithMessages<'a, T> {
@@ -31,6 +35,12 @@ pub fn hold_notes(format: Format) {
     }
 }
 
+/// Prints the held lines, and holds no more. For a command that now runs until the user stops it.
+pub fn release_notes(format: Format) {
+    RELEASED.get_or_init(|| format);
+    flush(format, None);
+}
+
 /// Writes one line, or holds it for the next document.
 pub fn note(text: &str) {
     let Some(held) = HELD.get() else {
@@ -41,6 +51,10 @@ pub fn note(text: &str) {
     // `--watch` repeats its command, and with it the lines.
     if !line.is_empty() && !held.contains(&line) {
         held.push(line);
+    }
+    drop(held);
+    if let Some(format) = RELEASED.get() {
+        flush(*format, None);
     }
 }
 
@@ -58,7 +72,9 @@ pub fn report(format: Format, fields: &impl Serialize) {
         fields,
         messages: messages.unwrap_or_default(),
     };
+    let follows_another = HAS_DOCUMENT.swap(true, Ordering::Relaxed);
     let text = match format {
+        Format::Yaml if follows_another => yaml(&document).map(|text| format!("---\n{text}")),
         Format::Yaml => yaml(&document),
         Format::Json | Format::Table | Format::Name => json(&document).map(|text| text + "\n"),
     };

@@ -27,7 +27,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
-use crate::output::{Output, note};
+use crate::output::{Output, note, stderr};
 
 mod cluster;
 mod daemon;
@@ -83,6 +83,7 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Failure> 
     let result = match result {
         // The cluster is ready. Keep it running until a signal arrives.
         Ok(()) if !args.once => {
+            stderr::release_notes(global.output);
             let name = stop.recv().await;
             note(&format!(
                 "\n{name}: stopping the cluster; its volumes are kept in {}",
