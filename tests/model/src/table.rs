@@ -86,6 +86,21 @@ pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
         "The rule only chooses the time of a removal and of a resync, and the model has no time",
     ),
     (
+        "L1",
+        "a replica is judged by its progress",
+        "The rule only chooses the time of a removal, and the model has no time",
+    ),
+    (
+        "L2",
+        "the queue stays at the client",
+        "The window only delays a request, which the model allows at any point",
+    ),
+    (
+        "L3",
+        "volumes share a pool's disk",
+        "The turns only delay a request, and the model has one volume",
+    ),
+    (
         "H4",
         "the next primary is one of the secondaries",
         "The catalogue chooses the node for the next epoch, and the choice does not affect the model. The \
