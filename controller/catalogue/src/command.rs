@@ -391,7 +391,7 @@ commands! {
         => replica_repaired(&args.node, args.volume, args.replica, &args.description, &args.found), since 0;
     /// Reports that an engine finds a replica persistently slow. Only records an event.
     ReplicaSlow(args: replica::ReplicaSlow) => replica_slow(args), since SLOW_REPLICAS;
-    /// Changes a volume's view at the request of its engine's node; see [`ChangeView::change`].
+    /// Changes a volume's view at the request of its engine's node; see [`replica::ChangeView::change`].
     ChangeView(args: replica::ChangeView) => change_view(args.volume, &args.change, &args.caller), since 0;
     /// Continues a detached volume from a rolled-back or stale replica, and discards the later writes. Requires
     /// [`crate::feature_version::FAULT_RECOVERY`].

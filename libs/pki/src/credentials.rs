@@ -298,7 +298,7 @@ pub(crate) fn expiry_time(certificate: &CertificateDer<'_>) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
-/// Parses a certificate in PEM format, as written by [`certificate_pem`].
+/// Parses a certificate in PEM format, as written by [`crate::ca::certificate_pem`].
 pub fn certificate_from_pem(text: &str) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(text.as_bytes()).ok()
 }

@@ -1,6 +1,6 @@
 //! The node agent: reconciles the node with the desired state from the catalogue and reports its status.
 //!
-//! Data flows in one direction. A controller sends the desired state ([`desired`]), the main loop passes it
+//! Data flows in one direction. A controller sends the desired state ([`crate::desired`]), the main loop passes it
 //! to the reconcilers ([`storage`] for pools and replicas, [`crate::attach`] for volumes), and their status
 //! goes back through the [`session`]. The agent can be killed at any time: the desired state is on disk, the
 //! actual state can be observed, and reconciliation resumes after a restart.

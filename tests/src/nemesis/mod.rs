@@ -1,6 +1,6 @@
 //! Nemesis: injects many kinds of faults, sequential and overlapping, into a cluster under load.
 //!
-//! [`schedule`] derives the faults and their timing from a seed. [`FaultInjector`] injects and reverts them.
+//! [`schedule()`] derives the faults and their timing from a seed. [`FaultInjector`] injects and reverts them.
 //! The same seed gives the same schedule, but the behaviour of the real processes differs from run to run.
 
 mod injector;

@@ -2,7 +2,7 @@
 //! could have come from a single fault-free disk.
 //!
 //! [`RegisterWorkload`] reads and writes the same blocks over many connections and records each request with its start
-//! and end time. [`check`] verifies the recorded history of one block. The history is kept outside the
+//! and end time. [`check()`] verifies the recorded history of one block. The history is kept outside the
 //! volume.
 
 mod check;

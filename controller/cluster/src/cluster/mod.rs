@@ -177,7 +177,7 @@ impl ReadView {
         self.tenant.is_none() || owner == self.tenant.as_ref()
     }
 
-    /// Returns the transaction's connection, for use with the functions of [`stor_catalogue::load`].
+    /// Returns the transaction's connection, for the queries of [`stor_catalogue`].
     pub fn rows(&mut self) -> &mut SqliteConnection {
         &mut self.transaction
     }

@@ -19,7 +19,7 @@ use crate::placement::rebalance::locality;
 use crate::placement::slow_replicas;
 use crate::{drbd_device, recovery};
 
-/// Like [`volume`], with the volume's format and the use of its devices.
+/// Like [`volume()`], with the volume's format and the use of its devices.
 pub fn volume_details(row: &volume::Volume, observed: &Observations) -> VolumeDetails {
     let mut details = VolumeDetails::new(
         volume(row, observed),
