@@ -1,8 +1,8 @@
 //! Test of the network path to a storage node's replica server, with full-size packets in both directions.
 //!
 //! A link whose MTU is too small lets a connection open and then drops its large packets. The connection
-//! stalls, possibly as early as the TLS handshake, and so does one to a satellite that hangs. A second
-//! connection with a small maximum segment size tells the two apart. All functions block.
+//! stalls, possibly as early as the TLS handshake. So does one over a full link, or to a satellite that hangs. Two
+//! short exchanges, with large and with small segments, tell these apart. All functions block.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -36,6 +36,13 @@ const FULL_SIZE: Attempt = Attempt {
     timeout: Duration::from_secs(4),
 };
 
+/// This fills a jumbo frame, and still needs only one round trip each way.
+const SHORT: Attempt = Attempt {
+    bytes: 10 << 10,
+    max_segment: None,
+    timeout: SMALL.timeout,
+};
+
 /// Every IP network must carry segments of 536 bytes.
 const SMALL: Attempt = Attempt {
     bytes: 0,
@@ -64,38 +71,64 @@ enum PathError {
     Broken(io::Error),
 }
 
+/// The packets that pass on a path where the full exchange has stalled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Passing {
+    All,
+    Small,
+    None,
+}
+
 /// Tests the path to `target`.
 pub(super) fn check(peers: &Peers, target: &CheckTarget) -> NodeFinding {
     let result = attempt(peers, target, FULL_SIZE);
-    diagnose(target, result, || attempt(peers, target, SMALL).is_ok())
+    diagnose(target, result, || passing_packets(peers, target))
+}
+
+fn passing_packets(peers: &Peers, target: &CheckTarget) -> Passing {
+    let passes = |size| attempt(peers, target, size).is_ok();
+    std::thread::scope(|scope| {
+        let large = std::thread::Builder::new().spawn_scoped(scope, || passes(SHORT));
+        let small = passes(SMALL);
+        match large.map(std::thread::ScopedJoinHandle::join) {
+            Ok(Ok(true)) => Passing::All,
+            _ if small => Passing::Small,
+            _ => Passing::None,
+        }
+    })
 }
 
 /// The finding for a test that did not return in time. Only its name lookup has no deadline.
 pub(super) fn unfinished(target: &CheckTarget) -> NodeFinding {
     let error = PathError::Resolve(io::ErrorKind::TimedOut.into());
-    diagnose(target, Err(error), || false)
+    diagnose(target, Err(error), || Passing::None)
 }
 
 fn diagnose(
     CheckTarget { node, address }: &CheckTarget,
     result: Result<Duration, PathError>,
-    small_packets_pass: impl FnOnce() -> bool,
+    passing_packets: impl FnOnce() -> Passing,
 ) -> NodeFinding {
+    let size = MAX_ECHO >> 20;
+    let slow = |message: String| {
+        let remedy = format!("check the path to {node} for packet loss, overload and an MTU mismatch");
+        NodeFinding::new(
+            CHECK,
+            node,
+            CheckResult::Warning,
+            format!("slow: {message}"),
+            remedy,
+        )
+    };
+    let passing = matches!(result, Err(PathError::Stalled(_))).then(passing_packets);
     let (message, remedy) = match result {
         Ok(time) => {
-            let (size, time_ms) = (MAX_ECHO >> 20, time.as_millis());
+            let time_ms = time.as_millis();
             let message = format!("exchanged {size} MiB each way with {node} at {address} in {time_ms} ms");
             if time <= SLOW_EXCHANGE_THRESHOLD {
                 return NodeFinding::passed(CHECK, node, message);
             }
-            let remedy = format!("check the path to {node} for packet loss, overload and an MTU mismatch");
-            return NodeFinding::new(
-                CHECK,
-                node,
-                CheckResult::Warning,
-                format!("slow: {message}"),
-                remedy,
-            );
+            return slow(message);
         }
         Err(PathError::Resolve(error)) => (
             format!("cannot resolve {address}, the address of {node}: {error}"),
@@ -124,7 +157,13 @@ fn diagnose(
             format!("cannot connect to {node} at {address}: {error}"),
             format!("check the route to {address}, and allow that port in the firewall"),
         ),
-        Err(PathError::Stalled(step)) if small_packets_pass() => {
+        Err(PathError::Stalled(_)) if passing == Some(Passing::All) => {
+            let seconds = FULL_SIZE.timeout.as_secs();
+            return slow(format!(
+                "could not exchange {size} MiB each way with {node} at {address} in {seconds} s"
+            ));
+        }
+        Err(PathError::Stalled(step)) if passing == Some(Passing::Small) => {
             let direction = match step {
                 Step::Handshake => "to or from",
                 Step::Send => "to",
@@ -269,7 +308,7 @@ mod tests {
     #[test]
     fn only_the_expected_node_passes() {
         let (server, peers) = server();
-        for size in [FULL_SIZE, SMALL] {
+        for size in [FULL_SIZE, SHORT, SMALL] {
             attempt(&peers, &target("s1", server.address()), patient(size)).unwrap();
         }
         let other = attempt(&peers, &target("s2", server.address()), patient(FULL_SIZE));
@@ -307,20 +346,24 @@ mod tests {
     }
 
     #[test]
-    fn stall_is_blamed_on_the_mtu_only_if_small_packets_pass() {
+    fn stall_is_blamed_on_the_mtu_only_if_small_packets_alone_pass() {
         let peers = Peers::for_node("k1", &CertificateAuthority::generate().unwrap()).unwrap();
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = target("s1", silent.local_addr().unwrap());
         let timeout = Duration::from_millis(100);
-        for small_packets_pass in [true, false] {
+        for (passing, expected, message) in [
+            (Passing::All, CheckResult::Warning, "slow"),
+            (Passing::Small, CheckResult::Failed, "large packets"),
+            (Passing::None, CheckResult::Failed, "does not respond"),
+        ] {
             let result = attempt(&peers, &target, Attempt { timeout, ..FULL_SIZE });
             assert!(
                 matches!(result, Err(PathError::Stalled(Step::Handshake))),
                 "{result:?}"
             );
-            let finding = diagnose(&target, result, || small_packets_pass);
-            assert_eq!(finding.result, CheckResult::Failed);
-            assert_eq!(finding.remedy.contains("MTU"), small_packets_pass);
+            let finding = diagnose(&target, result, || passing);
+            assert_eq!(finding.result, expected);
+            assert!(finding.message.contains(message), "{finding:?}");
         }
     }
 }

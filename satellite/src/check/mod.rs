@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::prerequisites::Needs;
 
-/// Time limit for all tests of a check. It covers both attempts on a data path. The leader waits a little
+/// Time limit for all tests of a check. It covers all attempts on a data path. The leader waits a little
 /// longer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of concurrent checks, including those with a test that hangs.
