@@ -12,6 +12,8 @@ const REQUEST_WEIGHT: u64 = 64 << 10;
 const INITIAL_WEIGHT: u64 = 4 << 20;
 /// The smallest window. A second small request keeps the disk busy while the first is answered.
 const MIN_WEIGHT: u64 = 2 * REQUEST_WEIGHT;
+/// The bytes per second that can saturate a sound hard disk or link.
+pub const BUSY_RATE: u64 = 32 << 20;
 
 /// Returns the share of a window that a request with `bytes` of data takes.
 #[inline]

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub use load::Load;
 use load::Meter;
 
-use crate::congestion::{Window, weight};
+use crate::congestion::{BUSY_RATE, Window, weight};
 use crate::ids::VolumeId;
 use crate::time::Time;
 
@@ -31,6 +31,8 @@ const NANOS_PER_BYTE: u64 = 7;
 /// How many requests a volume that has been idle may start before the busy ones. A first write to a region needs
 /// three: for the dirty bit, the checksums and the data.
 const IDLE_CREDIT: u64 = 4;
+/// A pool counts as busy for this long after a request has had to wait for its turn.
+const BUSY_FOR: Duration = Duration::from_secs(5);
 
 /// Whose work a request is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -81,6 +83,8 @@ pub struct Request {
     pub bytes: u64,
     /// Whether its latency shows the length of the disk's queue. That of a flush or of several transfers does not.
     pub is_timed: bool,
+    /// Whether it is a write or a flush that a client waits for.
+    pub is_client_write: bool,
 }
 
 /// The permission to execute one request. It must be returned to [`PoolQueue::finish`].
@@ -224,6 +228,10 @@ pub struct PoolQueue<T> {
     idle_latency: IdleLatency,
     /// The moving average of the disk's time per request, in nanoseconds.
     request_cost: u64,
+    /// The moving average of the time that a client's write or flush spends in the disk.
+    service_time: Duration,
+    /// When a request last got a turn for which it had to wait.
+    last_wait: Time,
     last_start: Time,
     last_completion: Time,
     meter: Meter,
@@ -241,6 +249,8 @@ impl<T> PoolQueue<T> {
             clock: 0,
             idle_latency: IdleLatency::default(),
             request_cost: 100_000,
+            service_time: Duration::ZERO,
+            last_wait: Time::default(),
             last_start: now,
             last_completion: Time::default(),
             meter: Meter::new(now),
@@ -289,6 +299,7 @@ impl<T> PoolQueue<T> {
         self.clock = queue.tag;
         queue.tag += cost / class.share();
         self.waiting -= 1;
+        self.last_wait = now;
         Some((waiting.waiter, self.begin(now, waiting.request, waiting.arrived)))
     }
 
@@ -317,6 +328,9 @@ impl<T> PoolQueue<T> {
             let target = TARGET_DELAY + 2 * self.idle_latency.estimate;
             self.window.on_completion(weight, self.in_flight, latency, target);
         }
+        if turn.request.is_client_write {
+            self.service_time = (self.service_time * 15 + latency) / 16;
+        }
         self.in_flight -= weight;
         self.depth -= 1;
         self.last_completion = now;
@@ -328,6 +342,18 @@ impl<T> PoolQueue<T> {
     /// Returns the time at which the disk last completed a request.
     pub fn last_completion(&self) -> Time {
         self.last_completion
+    }
+
+    /// Returns whether requests have recently had to wait for their turns, and the disk has completed some.
+    pub fn is_busy(&self, now: Time) -> bool {
+        now < self.last_wait.min(self.last_completion) + BUSY_FOR
+    }
+
+    /// Returns the time that the disk takes for a client's write, if queues add to that: the pool's own, or that of the
+    /// node's link. `node_rate` is the bytes per second of all pools of the node.
+    //= docs/dev/replication.md#G6
+    pub fn service_time(&self, now: Time, node_rate: u64) -> Option<Duration> {
+        (self.is_busy(now) || node_rate >= BUSY_RATE).then_some(self.service_time)
     }
 
     /// Returns the load during the last few seconds.

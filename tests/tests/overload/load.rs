@@ -49,8 +49,8 @@ impl<'a> Load<'a> {
     }
 
     /// Runs fio on the busy volumes until the status has the warning `code` and the quiet volume has had its turns.
-    /// Returns the message of the warning.
-    pub(super) fn run(&self, options: &[&str], code: &str) -> anyhow::Result<String> {
+    /// The storctl `commands` must succeed meanwhile. Returns the message of the warning.
+    pub(super) fn run(&self, options: &[&str], code: &str, commands: &[&str]) -> anyhow::Result<String> {
         let scratch = self.cluster.scratch();
         let stop = scratch.join("stop");
         let until_stopped = [
@@ -68,6 +68,9 @@ impl<'a> Load<'a> {
             let busy = scope.spawn(|| fio(&self.uris, &all));
             let warning = self.cluster.wait_check(code).and_then(|warning| {
                 self.writer.wait_for(QUIET_WRITES)?;
+                for command in commands {
+                    self.cluster.storctl_line(command)?;
+                }
                 Ok(warning)
             });
             File::create(&stop)?;

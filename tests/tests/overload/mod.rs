@@ -29,10 +29,22 @@ fn on_machines(
 
 #[test]
 fn volumes_share_hard_disks_and_keep_their_replicas() -> anyhow::Result<()> {
+    check_hard_disks(&NODES)
+}
+
+#[test]
+fn replica_in_the_only_saturated_pool_is_not_slow() -> anyhow::Result<()> {
+    check_hard_disks(&["s1"])
+}
+
+/// Slows down the disks of `nodes`, and overloads them with small writes.
+fn check_hard_disks(nodes: &[&str]) -> anyhow::Result<()> {
     on_machines("busy hard disks", DiskLimit::missing(), |cluster| {
         let load = Load::prepare(cluster)?;
-        let limit = DiskLimit::apply(cluster, &NODES, HARD_DISK_IOPS)?;
-        let warning = load.run(&["--rw=randwrite", "--bs=4k", "--iodepth=256"], "POOL_SATURATED")?;
+        let limit = DiskLimit::apply(cluster, nodes, HARD_DISK_IOPS)?;
+        let commands = ["snapshot create quiet@busy", "snapshot create busy1@busy"];
+        let options = ["--rw=randwrite", "--bs=4k", "--iodepth=256"];
+        let warning = load.run(&options, "POOL_SATURATED", &commands)?;
         ensure!(warning.contains("busy"), "no busy volume is named: {warning}");
         drop(limit);
         load.verify()
@@ -58,7 +70,9 @@ fn check_full_links(direction: &str, receivers: &[&str]) -> anyhow::Result<()> {
         };
         let load = Load::prepare(cluster)?;
         throttle(Some(SLOW_LINK_KBITS))?;
-        let warning = load.run(&[direction, "--bs=256k", "--iodepth=64"], "NODE_SATURATED")?;
+        let commands = [&format!("node check {CLIENT}"), "snapshot create busy1@busy"];
+        let options = [direction, "--bs=256k", "--iodepth=64"];
+        let warning = load.run(&options, "NODE_SATURATED", &commands)?;
         ensure!(
             warning.contains(&format!("node {CLIENT}")) && warning.contains("busy"),
             "the client or its busy volumes are not named: {warning}"

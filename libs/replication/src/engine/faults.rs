@@ -137,7 +137,7 @@ impl<P: Payload> Engine<P> {
     }
 
     fn slowness(&self, now: Time, peer: &Peer<P>) -> Option<ReplicaFault> {
-        let latency = peer.write_latency.get(now)?;
+        let latency = peer.write_service_time.get(now)?;
         let fastest = self
             .in_sync_peers()
             .filter_map(|(_, member)| member.write_latency.get(now))

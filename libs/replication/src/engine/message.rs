@@ -302,12 +302,13 @@ impl<P: Payload> Engine<P> {
         now: Time,
         replica: ReplicaId,
         sent: &Sent<P>,
-        &Header {
-            op, offset, flags, ..
-        }: &Header,
+        header: &Header,
         body: Body<P>,
         out: &mut Vec<Command<P>>,
     ) {
+        let &Header {
+            op, offset, flags, ..
+        } = header;
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
@@ -331,15 +332,17 @@ impl<P: Payload> Engine<P> {
             peer.note_progress(now, op);
         }
         let latency = now.since(sent.at);
+        let service_time = header.service_time().map_or(latency, |time| time.min(latency));
         if sent.kind == Kind::Write {
             peer.write_latency.record(now, latency);
+            peer.write_service_time.record(now, service_time);
         }
         if let Purpose::Io(io) = sent.purpose
             && matches!(sent.kind, Kind::Read | Kind::Write | Kind::Flush)
         {
             peer.counters.latency.record(latency);
             if sent.kind != Kind::Read && io.0 < FIRST_INTERNAL_IO {
-                peer.speed.record(now, latency, sent.length);
+                peer.speed.record(now, latency, service_time, sent.length);
             }
         }
         match sent.kind {
@@ -369,7 +372,7 @@ impl<P: Payload> Engine<P> {
             }
             Purpose::Digest(number) => self.on_digest_response(replica, number, body.bytes()),
             Purpose::Survey => self.on_survey(replica, body.bytes()),
-            Purpose::SpeedTest => peer.on_speed_test(latency),
+            Purpose::SpeedTest => peer.on_speed_test(service_time),
             Purpose::Ping | Purpose::Keepalive | Purpose::Confirm => {}
         }
         // A resync may be waiting for this response to drain its earlier requests.

@@ -112,6 +112,8 @@ pub(super) struct Peer<P> {
     /// The sectors that no source could read for a resync of this replica (K8).
     pub(super) unreadable: LostSectors,
     pub(super) write_latency: Latency,
+    /// The same without the waits that load causes.
+    pub(super) write_service_time: Latency,
     pub(super) speed: Speed,
     pub(super) counters: ReplicaCounters,
     /// The resync of this replica, if one is running.
@@ -163,6 +165,7 @@ impl<P> Peer<P> {
             has_unconfirmed: false,
             unreadable: LostSectors::default(),
             write_latency: Latency::default(),
+            write_service_time: Latency::default(),
             speed: Speed::default(),
             counters: ReplicaCounters::default(),
             resync: None,

@@ -20,6 +20,8 @@ pub struct Load {
     pub queue: f64,
     /// The mean time from the arrival of a request to its completion.
     pub latency: Duration,
+    /// The bytes per second that were read and written.
+    pub rate: u64,
     /// The length of the periods in a row, up to this one, in which requests of clients were waiting for their turns
     /// nine tenths of the time.
     pub saturated_for: Duration,
@@ -33,6 +35,7 @@ pub(super) struct Meter {
     since: Time,
     advanced: Time,
     requests: u32,
+    bytes: u64,
     latency: Duration,
     saturated: Duration,
     costs: BTreeMap<VolumeId, u64>,
@@ -45,6 +48,7 @@ impl Meter {
             since: now,
             advanced: now,
             requests: 0,
+            bytes: 0,
             latency: Duration::ZERO,
             saturated: Duration::ZERO,
             costs: BTreeMap::new(),
@@ -58,6 +62,7 @@ impl Meter {
 
     pub(super) fn record(&mut self, request: &Request, latency: Duration, cost: u64) {
         self.requests = self.requests.saturating_add(1);
+        self.bytes += request.bytes;
         self.latency += latency;
         if request.class == Class::Client {
             *self.costs.entry(request.volume).or_default() += cost;
@@ -81,6 +86,7 @@ impl Meter {
             // By Little's law.
             queue: ended.latency.div_duration_f64(elapsed),
             latency: ended.latency.checked_div(ended.requests).unwrap_or_default(),
+            rate: ended.bytes / elapsed.as_secs(),
             saturated_for: if ended.saturated * 10 >= elapsed * 9 {
                 ended.load.saturated_for + elapsed
             } else {

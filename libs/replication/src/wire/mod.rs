@@ -19,6 +19,8 @@
 
 pub mod payloads;
 
+use std::time::Duration;
+
 use crc_fast::CrcAlgorithm;
 use thiserror::Error;
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
@@ -242,12 +244,16 @@ pub mod flags {
     /// For `Write` and `Zero`: mark the range as damaged. For `Read`: return damaged data too; the response keeps
     /// the flag only if it does (K8).
     pub const DAMAGED: u16 = 512;
-    /// No client waits for the request (L3). Needs [`super::Features::BACKGROUND`].
+    /// No client waits for the request (L3).
     pub const BACKGROUND: u16 = 1024;
+    /// In the response to a `Write` or `Flush`: `offset` is the [service time](super::Header::service_time).
+    pub const LOADED: u16 = 2048;
+    /// The flags that need [`super::Features::LOAD`].
+    pub const OF_LOAD: u16 = BACKGROUND | LOADED;
     /// The flags that need [`super::Features::CHECKSUMS`].
     pub const OF_CHECKSUMS: u16 = CHECKSUMS | UNCONFIRMED | VERIFIED | UNVERIFIED | DAMAGED;
     /// All defined flags.
-    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE | OF_CHECKSUMS | BACKGROUND;
+    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE | OF_CHECKSUMS | OF_LOAD;
 }
 
 /// A set of data protocol features. A bit is never reused.
@@ -265,8 +271,8 @@ impl Features {
     pub const CHECKSUMS: Self = Self(2);
     /// The peer handles [`Kind::CopyInspect`].
     pub const COPY_INSPECT: Self = Self(4);
-    /// The peer accepts [`flags::BACKGROUND`]. A driver removes it from messages to any other peer.
-    pub const BACKGROUND: Self = Self(8);
+    /// The peer accepts [`flags::OF_LOAD`]. A driver removes them from messages to any other peer.
+    pub const LOAD: Self = Self(8);
     /// The peer handles [`Kind::CopySkipHole`].
     pub const COPY_SKIP_HOLE: Self = Self(1 << 13);
 
@@ -275,7 +281,7 @@ impl Features {
         Self::NEGOTIATION.0
             | Self::CHECKSUMS.0
             | Self::COPY_INSPECT.0
-            | Self::BACKGROUND.0
+            | Self::LOAD.0
             | Self::COPY_SKIP_HOLE.0,
     );
 
@@ -354,6 +360,19 @@ impl Header {
     /// Returns the `op` of [`Header::progress_notice`], if this response is one.
     pub fn noticed_op(&self) -> Option<OpId> {
         (self.kind == Kind::Ping && self.op == OpId(0)).then_some(OpId(self.offset))
+    }
+
+    /// Adds the service time of a loaded pool to the response to a write or a flush. Other messages stay as they are.
+    pub fn set_service_time(&mut self, time: Duration) {
+        if matches!(self.kind, Kind::Write | Kind::Flush) && self.status == Status::Ok {
+            self.flags |= flags::LOADED;
+            self.offset = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        }
+    }
+
+    /// Returns the time that the replica's disk takes for a write, if the rest of the latency is due to load (G6).
+    pub fn service_time(&self) -> Option<Duration> {
+        (self.flags & flags::LOADED != 0).then(|| Duration::from_micros(self.offset))
     }
 
     /// Builds the response header for a request whose attach token was rejected.

@@ -256,6 +256,29 @@ fn healthy_differences_are_not_slow() {
 }
 
 #[test]
+fn loaded_replica_is_judged_by_its_service_time() {
+    for (service_time, in_sync) in [(60, vec![A, B, C]), (150, vec![A, B])] {
+        let mut load = Load::with_slow_c();
+        load.rig.service_times = BTreeMap::from([(C, Duration::from_millis(service_time))]);
+        load.run(60);
+        assert_eq!(load.in_sync(), in_sync);
+        assert_eq!(
+            load.rig.engine.replica_faults(load.rig.now).len(),
+            3 - in_sync.len()
+        );
+    }
+}
+
+#[test]
+fn full_link_of_the_client_does_not_make_the_one_quiet_node_slow() {
+    let mut load = Load::new(&[A, B, C], 2, [300; 4]);
+    load.rig.service_times = BTreeMap::from([A, B].map(|replica| (replica, Duration::from_millis(1))));
+    load.run(60);
+    assert_eq!(load.rig.engine.replica_faults(load.rig.now), []);
+    assert_eq!(load.changes, []);
+}
+
+#[test]
 fn bursts_that_saturate_a_link_are_not_slow() {
     let mut load = Load::with_slow_c();
     load.range = ByteRange::new(0, SIZE);

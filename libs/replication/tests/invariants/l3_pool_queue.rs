@@ -90,6 +90,7 @@ impl Disk {
             lane: Lane::Data,
             bytes: self.jobs[index].bytes,
             is_timed: true,
+            is_client_write: self.jobs[index].class == Class::Client,
         };
         let now = self.now;
         if let Some(turn) = self.queue.submit(now, request, || (index, now)) {
@@ -181,6 +182,20 @@ fn requests_that_hang_do_not_block_other_volumes() {
 }
 
 #[test]
+fn service_time_leaves_out_the_wait_for_a_turn() {
+    let service_time = |disk: Disk, node_rate| disk.queue.service_time(disk.now, node_rate);
+    let busy = [client(256); 4];
+    let sound = service_time(Disk::hard_disk(&busy), 0).unwrap();
+    let slow = Disk::run(100 * MS, Duration::ZERO, &busy, Duration::from_secs(60));
+    let slow = service_time(slow, 0).unwrap();
+    assert!(sound < 100 * MS && slow > 200 * MS, "{sound:?}, {slow:?}");
+
+    let quiet = || Disk::hard_disk(&[client(1)]);
+    assert_eq!(service_time(quiet(), 0), None);
+    assert!(service_time(quiet(), 100 << 20).is_some_and(|time| time < 10 * MS));
+}
+
+#[test]
 fn load_names_the_busiest_volumes_of_a_saturated_pool() {
     let mut disk = Disk::hard_disk(&[
         client(1),
@@ -194,6 +209,7 @@ fn load_names_the_busiest_volumes_of_a_saturated_pool() {
         "{load:?}"
     );
     assert!((250 * MS..290 * MS).contains(&load.latency), "{load:?}");
+    assert!((145..155).contains(&(load.rate / 4096)), "{load:?}");
 
     let mut disk = Disk::hard_disk(&[job(Class::Rebuild, 4096, 100)]);
     assert!(disk.queue.load(disk.now).saturated_for.is_zero());

@@ -221,8 +221,8 @@ impl Channel {
         if !features.contains(Features::CHECKSUMS) {
             header.flags &= !flags::OF_CHECKSUMS;
         }
-        if !features.contains(Features::BACKGROUND) {
-            header.flags &= !flags::BACKGROUND;
+        if !features.contains(Features::LOAD) {
+            header.flags &= !flags::OF_LOAD;
         }
         let piece = match body {
             Body::None => None,

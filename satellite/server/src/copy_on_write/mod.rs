@@ -39,8 +39,8 @@ const HOLE_SCAN_BYTES: u64 = 256 << 20;
 /// Approximate limit on the bytes of a replica that are copied concurrently for waiting writes. These bytes
 /// are held in memory, and a discard of a whole volume waits for all of its data.
 pub(crate) const MAX_IN_FLIGHT_BYTES: u64 = 32 << 20;
-/// Maximum time that a write may wait for a snapshot. The engine removes a replica that does not respond for
-/// ten seconds.
+/// Maximum time that a write may wait for a snapshot, unless the copies only wait for their turns on a busy disk. The
+/// engine removes a replica that makes no progress for ten seconds.
 const WRITE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A newly started snapshot.
@@ -99,6 +99,8 @@ pub(crate) struct CowSnapshots {
     aborted: Vec<ReplicaData>,
     /// The number of files that are being truncated.
     truncating: usize,
+    /// When the replica's transfers last waited for their turns.
+    waited_turn: Time,
     last: u64,
 }
 
@@ -273,10 +275,19 @@ impl CowSnapshots {
         (runs, holds)
     }
 
+    /// Restarts [`WRITE_WAIT_TIMEOUT`], because the engine has been told that the disk works (L1).
+    pub(crate) fn note_waiting_turn(&mut self, now: Time) {
+        self.waited_turn = now;
+    }
+
+    fn deadline_of(&self, write: &WaitingWrite) -> Time {
+        write.since.max(self.waited_turn) + WRITE_WAIT_TIMEOUT
+    }
+
     /// The time at which the oldest waiting write reaches [`WRITE_WAIT_TIMEOUT`].
     pub(crate) fn write_deadline(&self) -> Option<Time> {
         let first = self.waiting.front().filter(|_| !self.all.is_empty())?;
-        Some(first.since + WRITE_WAIT_TIMEOUT)
+        Some(self.deadline_of(first))
     }
 
     /// The numbers of the snapshots that have blocked a write for too long.
@@ -284,7 +295,7 @@ impl CowSnapshots {
         let overdue = self
             .waiting
             .iter()
-            .take_while(|write| now.since(write.since) >= WRITE_WAIT_TIMEOUT);
+            .take_while(|write| now >= self.deadline_of(write));
         let overdue: Vec<ByteRange> = overdue
             .filter_map(|write| modified_range(&write.action))
             .collect();

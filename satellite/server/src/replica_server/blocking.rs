@@ -246,6 +246,7 @@ impl Loop<'_> {
             lane: Lane::Data,
             bytes: range.len.min(digest::MAX_READ),
             is_timed: false,
+            is_client_write: false,
         };
         let queue = DiskQueue::of(&pool_of(&served.spec));
         self.spawn_task(

@@ -13,7 +13,7 @@ use stor_replication::ids::OpId;
 use stor_replication::pool_queue::{Class, Lane, Request, STALL_INTERVAL, Turn};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
-use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter};
+use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter, node_rate};
 
 use super::event_loop::{Key, Loop, Slot, now};
 use super::replica::{Served, Work};
@@ -22,6 +22,8 @@ use super::replica::{Served, Work};
 const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
 /// A transfer that the disk has had for this long may hang, and so may a disk that has completed nothing for as long.
 const SUSPICIOUS_AFTER: Duration = Duration::from_secs(1);
+/// The interval at which a busy thread reads the node's rate.
+const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a reactor operation is in the queue of its pool, which is given by its index in [`DiskTurns`].
 #[derive(Debug, Default)]
@@ -43,6 +45,7 @@ struct Pool {
     /// The number of this thread's transfers that wait for their turns.
     waiting: usize,
     last_completion: Time,
+    service_time: Option<Duration>,
 }
 
 /// The turns that any thread has granted to this one, each with its pool and the token of its operation.
@@ -60,6 +63,8 @@ pub(super) struct DiskTurns {
     /// Empty between uses.
     held: Vec<Held>,
     noticed_at: Time,
+    /// The node's bytes per second, and when they were read.
+    node_rate: (Time, u64),
 }
 
 impl DiskTurns {
@@ -70,6 +75,7 @@ impl DiskTurns {
             grants: Arc::new(Grants { turns, waker }),
             held: Vec::new(),
             noticed_at: Time::default(),
+            node_rate: Default::default(),
         }
     }
 
@@ -84,6 +90,7 @@ impl DiskTurns {
                 finished: Vec::new(),
                 waiting: 0,
                 last_completion: Time::default(),
+                service_time: None,
             });
             self.pools.len() - 1
         })
@@ -96,6 +103,11 @@ impl DiskTurns {
         {
             pool.finished.push(turn);
         }
+    }
+
+    /// Returns what the responses of a loaded pool say about its disk (G6).
+    pub(super) fn service_time(&self, index: usize) -> Option<Duration> {
+        self.pools.get(index)?.service_time
     }
 
     fn has_waiting(&self) -> bool {
@@ -133,6 +145,8 @@ impl Served {
             lane,
             bytes: bytes as u64,
             is_timed: bytes > 0,
+            is_client_write: class == Class::Client
+                && matches!(work, Work::Write { .. } | Work::Sync { .. } | Work::Page),
         }
     }
 }
@@ -146,9 +160,13 @@ impl Loop<'_> {
             if pool.arrived.is_empty() && pool.finished.is_empty() && pool.waiting == 0 {
                 continue;
             }
+            if pool.last_completion.since(self.turns.node_rate.0) >= RATE_INTERVAL {
+                self.turns.node_rate = (pool.last_completion, node_rate());
+            }
             pool.queue.with(|queue, now| {
                 pool.finished.drain(..).for_each(|turn| queue.finish(now, turn));
                 pool.last_completion = queue.last_completion();
+                pool.service_time = queue.service_time(now, self.turns.node_rate.1);
                 for (request, held) in pool.arrived.drain(..) {
                     let token = held.token;
                     let place =
@@ -230,7 +248,8 @@ impl Loop<'_> {
             }
         }
         for (key, _) in only_waits.into_iter().filter(|(_, only_waits)| *only_waits) {
-            if let Some(Slot::Served(served)) = self.slots.get(&key) {
+            if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
+                served.cow.note_waiting_turn(now);
                 let notice = Header::progress_notice(key.0, key.1, OpId(0));
                 for conn in &served.conns {
                     self.conns.push(*conn, &notice, Body::None);

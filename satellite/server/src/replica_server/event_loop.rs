@@ -413,7 +413,11 @@ impl Loop<'_> {
             self.due.extend(deadline.map(|due| (due, key)));
         }
         self.due.extend(served.cow.write_deadline().map(|due| (due, key)));
+        let service_time = self.turns.service_time(served.pool_index);
         for (conn, mut header, body) in effects.responses.drain(..) {
+            if let Some(time) = service_time {
+                header.set_service_time(time);
+            }
             if matches!(header.kind, Kind::Ping | Kind::StoreView)
                 && let Some(to) = self.conns.get_mut(conn)
             {

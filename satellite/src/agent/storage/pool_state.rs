@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
 use stor_satellite_storage::pool::backing::replica_keys;
+use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::lvm::command::Lvm;
 use stor_satellite_storage::pool::{Kind, PoolSpec, Usage};
 use stor_satellite_storage::pool_worker::{PoolReport, PoolWorker, SWEEP_VOLUMES, Search};
@@ -31,8 +32,8 @@ const FAST_FILL_DIVISOR: u128 = 500;
 /// A job that runs longer than this is reported as an error of the pool.
 const JOB_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The job timeout for a thin pool. Creating one takes several LVM commands, each with its own timeout.
-const THIN_JOB_TIMEOUT: Duration = Duration::from_mins(3);
+/// The job timeout for a thin pool, whose creation takes several LVM commands, and for a saturated disk.
+const LONG_JOB_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Maximum number of threads that probe one pool, and that a hung disk can therefore block.
 const MAX_PROBE_THREADS: usize = 8;
@@ -200,12 +201,12 @@ impl Slot {
 
     /// Returns how long the job has been running, if that exceeds the job timeout.
     pub(super) fn hung_for(&self) -> Option<Duration> {
-        let limit = match self.spec.kind {
-            Kind::File => JOB_TIMEOUT,
-            Kind::Thin(_) => THIN_JOB_TIMEOUT,
-        };
         let elapsed = self.job_started.elapsed();
-        (self.worker.is_none() && elapsed >= limit).then_some(elapsed)
+        if self.worker.is_some() || elapsed < JOB_TIMEOUT {
+            return None;
+        }
+        let is_slow = matches!(self.spec.kind, Kind::Thin(_)) || DiskQueue::of(&self.spec.path).is_busy();
+        (!is_slow || elapsed >= LONG_JOB_TIMEOUT).then_some(elapsed)
     }
 }
 
@@ -223,6 +224,7 @@ fn is_filling_fast(before: Usage, now: Usage, elapsed: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use stor_replication::ids::{Lineage, ReplicaId};
+    use stor_replication::pool_queue::{Class, Lane, Request};
 
     use super::*;
     use crate::desired::{DesiredReplica, ReplicaAction};
@@ -267,6 +269,36 @@ mod tests {
         }
         slot.postpone_sweep();
         assert_eq!(slot.next_sweep(&desired), []);
+    }
+
+    #[test]
+    fn long_job_has_not_hung_while_the_disk_works_through_a_queue() {
+        let spec = PoolSpec {
+            name: "sp01".to_owned(),
+            path: "/busy-pool".into(),
+            kind: Kind::File,
+        };
+        let mut slot = Slot::new(spec, &Lvm::default());
+        (slot.worker, slot.job_started) = (None, slot.job_started - JOB_TIMEOUT);
+        assert!(slot.hung_for().is_some());
+        let request = Request {
+            volume: VolumeId::default(),
+            class: Class::Client,
+            lane: Lane::Data,
+            bytes: 4 << 20,
+            is_timed: false,
+            is_client_write: true,
+        };
+        DiskQueue::of(&slot.spec.path).with(|queue, now| {
+            // A time in the future keeps the pool busy, however long this test takes.
+            let now = now + Duration::from_hours(1);
+            let [first, second] = [(); 2].map(|()| queue.submit(now, request, || Box::new(drop)));
+            queue.finish(now, first.unwrap());
+            assert!(second.is_none() && queue.start(now).is_some());
+        });
+        assert_eq!(slot.hung_for(), None);
+        slot.job_started -= LONG_JOB_TIMEOUT;
+        assert!(slot.hung_for().is_some());
     }
 
     #[test]

@@ -57,6 +57,11 @@ impl DiskQueue {
         self.with(|queue, now| queue.load(now).clone())
     }
 
+    /// Returns whether requests queue up for a disk that completes them.
+    pub fn is_busy(&self) -> bool {
+        self.with(|queue, now| queue.is_busy(now))
+    }
+
     /// Blocks until it is the turn of `request`, and then runs `work`. The wait needs no deadline, because the queue
     /// moves even if the disk hangs.
     pub fn run<T>(&self, request: Request, work: impl FnOnce() -> T) -> T {
@@ -76,6 +81,11 @@ impl DiskQueue {
         self.with(|queue, now| queue.finish(now, turn));
         result
     }
+}
+
+/// Returns the bytes per second that all pools have read and written during the last few seconds.
+pub fn node_rate() -> u64 {
+    lock(&QUEUES).values().map(|queue| queue.load().rate).sum()
 }
 
 /// The place in a pool's queue for one volume's blocking transfers, which no client waits for.
@@ -100,6 +110,7 @@ impl Background {
             lane: Lane::Data,
             bytes: bytes as u64,
             is_timed: true,
+            is_client_write: false,
         };
         self.queue.run(request, transfer)
     }

@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use crate::body::Payload;
+use crate::congestion::BUSY_RATE;
 use crate::engine::faults::SLOW_LATENCY;
 use crate::engine::message::{Message, Purpose};
 use crate::engine::peer::Peer;
@@ -35,8 +36,6 @@ const MIN_FACTOR: u32 = 8;
 const REQUEST_TIMEOUT_DIVISOR: u32 = 100;
 /// A period is not slow unless the replica was active for this long. A nearly idle volume keeps its redundancy.
 const MIN_ACTIVE_TIME: Duration = Duration::from_secs(1);
-/// A replica that writes this many bytes per active second is saturated, as a sound hard disk or link can be.
-const BUSY_RATE: u128 = 32 << 20;
 /// Speed never justifies a volume without redundancy.
 const MIN_REMAINING: usize = 2;
 /// The delay before the first trial. It doubles with each failed trial and each relapse.
@@ -57,6 +56,8 @@ struct Sample {
     requests: u32,
     bytes: u64,
     latency: Duration,
+    /// The part of `latency` that is not due to the load of the replica's pool or node.
+    service_time: Duration,
     /// The time during which at least one of them was pending.
     active: Duration,
 }
@@ -96,10 +97,17 @@ pub(in crate::engine) struct Speed {
 }
 
 impl Speed {
-    pub(in crate::engine) fn record(&mut self, now: Time, latency: Duration, bytes: u32) {
+    pub(in crate::engine) fn record(
+        &mut self,
+        now: Time,
+        latency: Duration,
+        service_time: Duration,
+        bytes: u32,
+    ) {
         self.sample.requests = self.sample.requests.saturating_add(1);
         self.sample.bytes += u64::from(bytes);
         self.sample.latency += latency;
+        self.sample.service_time += service_time;
         self.sample.active += latency.min(now.since(self.last_completion));
         self.last_completion = now;
     }
@@ -254,7 +262,8 @@ impl<P: Payload> Engine<P> {
     }
 
     /// Compares a replica with the slowest one that the volume would still need. One fast replica, such as a local
-    /// one, therefore does not make two others slow.
+    /// one, therefore does not make two others slow. The others count with their waits, because those may be on a link
+    /// that all share.
     fn compare_speed(&self, replica: ReplicaId) -> Comparison {
         let Some(peer) = self.peers.get(&replica) else {
             return Comparison::Unknown;
@@ -267,8 +276,8 @@ impl<P: Payload> Engine<P> {
         others.sort_unstable();
         others.truncate(self.min_remaining());
         let sample = peer.speed.sample;
-        let (Some(latency), Some(&fastest), Some(&needed)) = (sample.mean(), others.first(), others.last())
-        else {
+        let own = sample.service_time.checked_div(sample.requests);
+        let (Some(latency), Some(&fastest), Some(&needed)) = (own, others.first(), others.last()) else {
             return Comparison::Unknown;
         };
         // The lower limit for a return keeps a borderline replica from flapping.
@@ -278,7 +287,7 @@ impl<P: Payload> Engine<P> {
         } else {
             limit
         };
-        let is_busy = u128::from(sample.bytes) * 1000 >= BUSY_RATE * sample.active.as_millis();
+        let is_busy = u128::from(sample.bytes) * 1000 >= u128::from(BUSY_RATE) * sample.active.as_millis();
         if latency < limit || is_busy {
             Comparison::Fast
         } else if sample.active < MIN_ACTIVE_TIME {

@@ -44,6 +44,8 @@ pub(crate) struct Rig {
     pub(crate) dirty: BTreeMap<ReplicaId, u64>,
     /// The milestone that each replica has stored.
     pub(crate) milestones: BTreeMap<ReplicaId, Milestone>,
+    /// The service time that each loaded replica reports.
+    pub(crate) service_times: BTreeMap<ReplicaId, Duration>,
     /// The sector digests of each replica. Sectors that are not listed are zeroes.
     units: BTreeMap<(ReplicaId, u64), Unit>,
     /// The scrub rate limit in bytes per second.
@@ -106,6 +108,7 @@ impl Rig {
             info,
             dirty: BTreeMap::new(),
             milestones: BTreeMap::new(),
+            service_times: BTreeMap::new(),
             units: BTreeMap::new(),
             rate: 1 << 40,
             prefer: None,
@@ -358,6 +361,9 @@ impl Rig {
             Kind::StoreView => *stored = (*stored).max(Milestone(header.offset)),
             Kind::Open => header.offset = stored.0,
             _ => {}
+        }
+        if let Some(time) = self.service_times.get(&sent.replica) {
+            header.set_service_time(*time);
         }
         self.step(engine::Event::Response {
             replica: sent.replica,

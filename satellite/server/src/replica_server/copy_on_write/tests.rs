@@ -176,6 +176,21 @@ fn blocked_write_aborts_snapshot_instead_of_failing_volume() {
 }
 
 #[test]
+fn write_that_waits_for_a_busy_disk_keeps_the_snapshot() {
+    let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
+    let mut bench = Fixture::new(&pool, &shared);
+    bench.discard(0, ByteRange::new(0, 4096));
+    let cow = &mut bench.served().cow;
+    cow.waiting()[0].since = Time::default();
+    let noticed = now();
+    cow.note_waiting_turn(noticed);
+    assert!(cow.too_slow(noticed).is_empty());
+    assert_eq!(cow.too_slow(cow.write_deadline().unwrap()).len(), 1);
+    bench.until(is_idle);
+    bench.assert_complete();
+}
+
+#[test]
 fn replica_closes_after_its_snapshots_complete() {
     let (pool, shared) = (TempDir::new().unwrap(), ServerShared::new());
     let mut bench = Fixture::new(&pool, &shared);
