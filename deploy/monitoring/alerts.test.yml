@@ -237,7 +237,7 @@ tests:
             exp_annotations:
               summary: The metadata of Stor pool fast on s1 is 75 % full
               description: >-
-                Its replicas fail at 100 %. Grow it with lvextend --poolmetadatasize, or delete snapshots.
+                Its replicas fail at 100 %. Grow it with storctl pool extend, or delete snapshots.
 
   - name: "StorPoolUnusable: a disk dies"
     interval: 1m

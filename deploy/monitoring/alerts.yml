@@ -113,7 +113,7 @@ groups:
         annotations:
           summary: The metadata of Stor pool {{ $labels.pool }} on {{ $labels.node }} is 75 % full
           description: >-
-            Its replicas fail at 100 %. Grow it with lvextend --poolmetadatasize, or delete snapshots.
+            Its replicas fail at 100 %. Grow it with storctl pool extend, or delete snapshots.
       - alert: StorPoolChecksumErrors
         expr: max by (cluster, node, pool) (increase(stor_pool_checksum_errors_total[1h])) > 0
         labels: { severity: warning }

@@ -62,6 +62,9 @@ impl Features {
     /// promotions.
     pub const SITES: Self = Self(1 << 27);
 
+    /// The satellite responds to a `ScanRequest`, and acts on `Pool.extension`.
+    pub const POOL_DISKS: Self = Self(1 << 28);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self = Self(
         Self::FAULT_REPORTS.0
@@ -79,6 +82,7 @@ impl Features {
             | Self::TARGETS.0
             | Self::MIRRORS.0
             | Self::SITES.0
+            | Self::POOL_DISKS.0
             | Self::DRBD_DEVICES.0
             | Self::VOLUME_FORMATS.0,
     );

@@ -181,9 +181,13 @@ impl Target {
         };
         data.flush()?;
         let (size, mut checksum, mut next) = (self.replica.size, ContentChecksum::default(), 0);
+        let extents = self
+            .replica
+            .store
+            .staged_extents(self.replica.key, data.content());
         while next < size {
             let stride = ByteRange::new(next, STRIDE.min(size - next));
-            for extent in data.content().data_extents(stride) {
+            for extent in extents(stride) {
                 next = next.max(extent.offset - extent.offset % BLOCK_BYTES as u64);
                 let end = extent.end().next_multiple_of(BLOCK_BYTES as u64).min(size);
                 while next < end {

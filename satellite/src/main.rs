@@ -74,6 +74,12 @@ enum Command {
     /// encrypted volumes are kept.
     #[command(after_help = "Example:\n  stor-satellite reset --state-dir /var/lib/stor/satellite")]
     Reset(node_commands::Reset),
+    /// Run an LVM command with the satellite's settings, for a repair.
+    ///
+    /// The command does not read Stor's volumes, which hang while their pool is full or has failed. It also sees disks
+    /// that the host's LVM devices file lacks.
+    #[command(after_help = "Example:\n  stor-satellite lvm lvs -a stor-main-s1")]
+    Lvm(node_commands::LvmCommand),
     /// Serve one attached volume. The agent starts this command; do not run it manually.
     #[command(hide = true)]
     Engine(Engine),
@@ -278,7 +284,8 @@ fn main() -> ExitCode {
         eprintln!("stor-satellite: cannot configure the allocator: {error}");
         return ExitCode::FAILURE;
     }
-    let arguments = if is_child {
+    // The options after `lvm` are LVM's.
+    let arguments = if is_child || arguments.get(1).is_some_and(|word| word == "lvm") {
         Ok(Arguments::without_file(arguments))
     } else {
         Arguments::load(&Cli::command(), arguments)
@@ -293,12 +300,13 @@ fn main() -> ExitCode {
     let cli = Cli::parse_from(&arguments.words);
     let done = match cli.command {
         Command::Run(run) if cli.check_config => run.check(&arguments),
-        Command::Engine(_) | Command::Freeze(_) | Command::Probe(_) | Command::Reset(_)
+        Command::Engine(_) | Command::Freeze(_) | Command::Lvm(_) | Command::Probe(_) | Command::Reset(_)
             if cli.check_config =>
         {
             Ok(())
         }
         Command::Probe(probe) => probe.run(),
+        Command::Lvm(lvm) => lvm.run(),
         Command::Reset(reset) => reset.run(),
         Command::Freeze(args) => guard::run(&args).map_err(Into::into),
         Command::KeepFuse { socket } => fuse_keeper::run(&socket).map_err(Into::into),

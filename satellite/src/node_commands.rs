@@ -1,10 +1,14 @@
-//! The `probe` and `reset` commands, which act on the state directory of a satellite.
+//! The commands that an administrator runs on a node: `probe`, `reset` and `lvm`.
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use clap::Args;
 use stor_satellite::agent::{probe, reset};
+use stor_satellite_storage::pool::lvm::command::Lvm;
 
 /// How long the main loop may take to answer a probe. It normally takes under a millisecond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,6 +27,27 @@ pub(crate) struct Probe {
 impl Probe {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         Ok(probe::ask(&self.state_dir, PROBE_TIMEOUT)?)
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct LvmCommand {
+    /// The LVM command, such as lvs, and its arguments.
+    #[arg(
+        required = true,
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "COMMAND"
+    )]
+    words: Vec<OsString>,
+}
+
+impl LvmCommand {
+    /// Replaces this process with LVM, and returns only if that fails.
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        let (command, arguments) = self.words.split_first().context("no LVM command was given")?;
+        let mut process = Lvm::default().interactive(&command.to_string_lossy(), arguments)?;
+        Err(process.exec()).context("cannot run lvm")
     }
 }
 

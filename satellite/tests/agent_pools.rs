@@ -486,3 +486,35 @@ fn disks_in_use_are_listed_with_the_reason() {
     assert_eq!((disks[1].rotational, disks[1].size), (false, 2000));
     assert!(lsblk::parse(b"no json").is_err());
 }
+
+#[test]
+fn stacked_devices_are_offered_and_their_members_are_not() {
+    let listing = r#"{"blockdevices": [
+        {"name":"sda","type":"disk","size":9000000000,"pttype":"gpt","children":[
+          {"name":"sda1","type":"part","size":1048576,"pttype":"gpt"},
+          {"name":"sda2","type":"part","size":4000000000,"pttype":"gpt"},
+          {"name":"sda3","type":"part","size":4000000000,"children":[{"name":"md0","type":"raid1","size":3000000000}]}]},
+        {"name":"sdb","type":"disk","size":4000000000,"children":[{"name":"md0","type":"raid1","size":3000000000}]},
+        {"name":"sdc","type":"disk","size":4000000000,"children":[
+          {"name":"sdc1","type":"part","size":3000000000},
+          {"name":"lun","path":"/dev/mapper/lun","type":"mpath","size":4000000000}]},
+        {"name":"sdd","type":"disk","size":4000000000,"fstype":"mpath_member"},
+        {"name":"sde","type":"disk","size":4000000000,"fstype":"linux_raid_member","children":[
+          {"name":"sde1","type":"part","size":3000000000}]},
+        {"name":"sdf","type":"disk","size":4000000000,"children":[
+          {"name":"secret","path":"/dev/mapper/secret","type":"crypt","size":3000000000}]},
+        {"name":"sdg","type":"disk","size":4000000000,"children":[{"name":"vg-lv","type":"lvm","size":3000000000,
+          "children":[{"name":"guest","type":"crypt","size":3000000000}]}]},
+        {"name":"ublkb0","type":"disk","size":4000000000,"children":[{"name":"ublkb0p1","type":"part","size":3000000000}]}]}"#;
+    let disks = lsblk::parse(listing.as_bytes()).unwrap();
+    let paths = |is_wanted: fn(&lsblk::Disk) -> bool| -> Vec<&str> {
+        let wanted = disks.iter().filter(|disk| is_wanted(disk));
+        wanted.map(|disk| disk.path.as_str()).collect()
+    };
+    assert_eq!(
+        paths(|disk| disk.in_use.is_none()),
+        ["/dev/sda2", "/dev/md0", "/dev/mapper/lun", "/dev/mapper/secret"]
+    );
+    // The member of a RAID that is not running holds old data, like any other disk.
+    assert_eq!(paths(|disk| disk.leftover.is_some()), ["/dev/sde"]);
+}

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use stor_api::client::Filter;
-use stor_api::objects::Disk;
+use stor_api::objects::DiskDetails;
 use stor_api::size;
 
 use crate::commands::completion;
@@ -14,7 +14,7 @@ use crate::parse;
 /// Subcommands of `storctl disk`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DiskVerb {
-    /// List block devices and whether they can be used for a pool
+    /// List block devices, the pools that they belong to, and whether they can be used for one
     List {
         /// Show only the disks of this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
@@ -27,7 +27,7 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
     let DiskVerb::List { node } = verb;
     let disks = context
         .client
-        .disks(&Filter {
+        .disks_with_details(&Filter {
             node,
             volume: None,
             tenant: None,
@@ -38,7 +38,7 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
         .list(disks, "no disks found: no online node has reported any", table)
 }
 
-fn table(disks: &[Disk]) -> Table {
+fn table(disks: &[DiskDetails]) -> Table {
     let mut table = Table::new(&[
         Column::left("NODE"),
         Column::left("PATH"),
@@ -58,7 +58,12 @@ fn table(disks: &[Disk]) -> Table {
             disk.node.clone().into(),
             disk.path.clone().into(),
             size::format(disk.size_bytes).into(),
-            if disk.rotational { "hdd" } else { "ssd" }.into(),
+            match disk.kind.as_str() {
+                "" | "disk" if disk.rotational => "hdd",
+                "" | "disk" => "ssd",
+                other => other,
+            }
+            .into(),
             disk.model.clone().into(),
             disk.serial.clone().into(),
             state,
@@ -69,6 +74,8 @@ fn table(disks: &[Disk]) -> Table {
 
 #[cfg(test)]
 mod tests {
+    use stor_api::objects::Disk;
+
     use super::*;
 
     #[test]
@@ -85,8 +92,8 @@ mod tests {
             version: String::new(),
         };
         let text = table(&[
-            disk("/dev/sda", false, "has partitions"),
-            disk("/dev/sdb", true, ""),
+            disk("/dev/sda", false, "has partitions").into(),
+            disk("/dev/sdb", true, "").into(),
         ])
         .render(None);
         insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());

@@ -201,6 +201,7 @@ impl Subject {
                 named(&args.from, format!(" as {}", args.to))
             }
             Action::SetChecksums(args) => named(&args.name, format!(" enabled={}", args.enabled)),
+            Action::ExtendPool(args) => named(&args.name, on(&args.node)),
             Action::ClearPoolErrors(args) => named(&args.name, on(&args.node)),
             Action::StartScrub(StartScrub { volume, .. })
             | Action::AcceptLostSectors(StartScrub { volume, .. })

@@ -23,8 +23,8 @@ use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
-    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, SCHEDULE_CONTROLS, SCHEDULES, SITES,
-    SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
+    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS, SCHEDULE_CONTROLS, SCHEDULES,
+    SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
 };
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
@@ -332,6 +332,12 @@ commands! {
     /// Gives a pool new storage. Everything on the previous storage is lost.
     ReplacePool(args: pool::ReplacePool)
         => replace_pool(&args.spec, args.expect, args.force), since FAULT_RECOVERY;
+    /// Records what identifies the storage of a pool.
+    PoolIdentified(args: pool::PoolIdentified) => pool_identified(args), since POOL_DISKS;
+    /// Has a node give its thin pool more space.
+    ExtendPool(args: pool::ExtendPool) => extend_pool(args), since POOL_DISKS;
+    /// Records the result of an extension.
+    PoolExtended(args: pool::PoolExtended) => pool_extended(args), since POOL_DISKS;
     /// Deletes a pool that has no replicas. Its directory is not removed.
     DeletePool(args: pool::DeletePool)
         => delete_pool(&args.name, &args.node, args.expect, args.force, args.unusable_reason.as_deref()),

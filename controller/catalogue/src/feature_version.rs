@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = ADOPTED_KEYS;
+pub const NEWEST: u32 = POOL_DISKS;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -80,6 +80,8 @@ pub const SITES: u32 = 20;
 pub const INTEGRATIONS: u32 = 21;
 /// An adoption can replace the wrapped key of a volume.
 pub const ADOPTED_KEYS: u32 = 22;
+/// A pool has an identity, and a thin pool can be extended.
+pub const POOL_DISKS: u32 = 23;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

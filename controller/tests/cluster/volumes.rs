@@ -502,7 +502,10 @@ async fn assert_occupied_pool_is_not_deleted(client: &Client, s1: &Satellite) {
     );
     set_contents(0, "vg/theirs").await;
     let problem = rejection().await;
-    assert!(problem.remedy.contains("`lvremove vg/theirs`"), "{problem:?}");
+    assert!(
+        problem.remedy.contains("`stor-satellite lvm lvremove vg/theirs`"),
+        "{problem:?}"
+    );
     set_contents(0, "").await;
     until("the pool's replica is removed", async || {
         client.delete_pool("sp01", "s1", false).await.is_ok()

@@ -1,4 +1,4 @@
-//! JSON objects for pool maintenance: storage replacement and rebalancing.
+//! JSON objects for pool maintenance: extension, storage replacement and rebalancing.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -24,6 +24,26 @@ pub struct PoolReplacement {
     pub wipe: bool,
     /// With `wipe`: the `version` of each disk that may be overwritten. If empty, all disks may be
     /// overwritten in the state last reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shown: Vec<String>,
+}
+
+/// More space for an LVM thin pool. With no field set, it takes the new space of its disks that have grown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PoolExtension {
+    /// Unused disks to add. A disk that the pool already has is accepted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
+    /// Add only this many bytes, from any free space of the volume group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by_bytes: Option<u64>,
+    /// Overwrite existing data on the devices.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wipe: bool,
+    /// With `wipe`: the `version` of each disk that may be overwritten. If empty, all disks may be
+    /// overwritten in their current state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shown: Vec<String>,
 }

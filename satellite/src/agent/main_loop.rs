@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use stor_proto::delta::{Change, DesiredState};
 use stor_proto::satellite as proto;
-use stor_satellite_storage::pool::disk::lsblk::{Disk, ScanOptions};
-use stor_satellite_storage::pool::disk::scan_cache::DiskScanCache;
-use stor_satellite_storage::pool::mounts::{self, Mount};
+use stor_satellite_storage::pool::disk::lsblk::ScanOptions;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
+use super::disks::{self, Scan};
 use super::local_api::{self, Attached};
 use super::probe::ProbeListener;
 use super::quarantine::{self, Quarantine};
@@ -32,9 +31,6 @@ const SERVER_POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), D
 
 /// Slow operations are polled less often: the interval is their elapsed time divided by this value.
 const POLL_BACKOFF_DIVISOR: u32 = 20;
-
-/// Interval between scans of the node's disks.
-const DISK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between status reports that differ only in progress and counters.
 const COUNTER_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,8 +64,9 @@ pub(super) struct Node {
     /// The cluster ID in the desired state. Empty without one.
     cluster: watch::Sender<String>,
     changed: Arc<Notify>,
-    disks: Vec<Disk>,
-    mounts: Vec<Mount>,
+    scan: Scan,
+    /// Set while the loop runs.
+    scan_requests: Option<mpsc::Sender<disks::Request>>,
     state_space: SpaceWatch,
     gateway: watch::Receiver<Option<proto::GatewayStatus>>,
     scan_options: ScanOptions,
@@ -91,7 +88,7 @@ enum Event {
     Desired(Box<DesiredUpdate>),
     Storage(Box<JobResult>),
     Volumes,
-    Disks(Vec<Disk>, Vec<Mount>),
+    Disks(Scan),
     Command(Box<Command>),
     Tick,
     Shutdown(ShutdownMode),
@@ -125,8 +122,8 @@ impl Node {
             status,
             attached,
             changed,
-            disks: Vec::new(),
-            mounts: Vec::new(),
+            scan: Scan::default(),
+            scan_requests: None,
             scan_options,
             last_report: Instant::now(),
             received: DesiredState::default(),
@@ -152,7 +149,9 @@ impl Node {
         mut shutdown: watch::Receiver<Option<ShutdownMode>>,
     ) {
         let (disks, mut scans) = mpsc::channel(1);
-        let disks = tokio::spawn(watch_disks(self.scan_options, disks));
+        let (scan_requests, requests) = mpsc::channel(disks::MAX_REQUESTS);
+        self.scan_requests = Some(scan_requests);
+        let disks = tokio::spawn(disks::watch(self.scan_options, requests, disks));
         let changed = Arc::clone(&self.changed);
         let probes = ProbeListener::bind(&self.paths);
         let (mut next_poll, mut pending_since) = (Instant::now(), None);
@@ -170,7 +169,7 @@ impl Node {
                 () = probes.answer() => continue,
                 Some(desired) = desired.recv() => Event::Desired(Box::new(desired)),
                 Some(done) = storage.recv() => Event::Storage(Box::new(done)),
-                Some((disks, mounts)) = scans.recv() => Event::Disks(disks, mounts),
+                Some(scan) = scans.recv() => Event::Disks(scan),
                 Some(command) = commands.recv() => Event::Command(Box::new(command)),
                 Ok(()) = self.gateway.changed() => Event::Volumes,
                 () = changed.notified() => Event::Volumes,
@@ -216,7 +215,7 @@ impl Node {
                 let written = self.storage.handle_job_result(*done);
                 self.record_write_result(written.map_err(AgentError::from));
             }
-            Event::Disks(disks, mounts) => (self.disks, self.mounts) = (disks, mounts),
+            Event::Disks(scan) => self.scan = scan,
             Event::Command(command) => match *command {
                 Command::Remove(remove) => self.storage.remove_orphans(remove),
                 Command::FindChanges(find, response_sender) => {
@@ -230,6 +229,11 @@ impl Node {
                 Command::Probe(request, responses) => {
                     status_changed = false;
                     self.storage.probe(request, responses);
+                }
+                Command::Scan(request, responses) => {
+                    if let Some(requests) = &self.scan_requests {
+                        drop(requests.try_send((request, responses)));
+                    }
                 }
                 Command::ResyncNow(request) => {
                     if let Ok(volume) = volume_row::volume_id(&request.volume_id) {
@@ -387,8 +391,8 @@ impl Node {
             pools: self.storage.pools(),
             left_pools: self.storage.unreleased_pools(),
             engines: self.volumes.status(),
-            disks: self.disks.iter().map(disk_message).collect(),
-            mounts: self.mounts.iter().map(mount_message).collect(),
+            disks: self.scan.disks.clone(),
+            mounts: self.scan.mounts.clone(),
             timeline: self
                 .store
                 .desired()
@@ -482,71 +486,5 @@ async fn wait_for_shutdown(shutdown: &mut watch::Receiver<Option<ShutdownMode>>)
         Ok(shutdown) => shutdown.unwrap_or(ShutdownMode::Leave),
         // The sender was dropped without choosing a mode, so leave the engines running.
         Err(_) => ShutdownMode::Leave,
-    }
-}
-
-async fn watch_disks(scan_options: ScanOptions, disks: mpsc::Sender<(Vec<Disk>, Vec<Mount>)>) {
-    let (cache, mut last_logged_error) = (DiskScanCache::default(), String::new());
-    let mut interval = tokio::time::interval(DISK_SCAN_INTERVAL);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        interval.tick().await;
-        match cache.list(scan_options).await {
-            Ok(found) => {
-                last_logged_error.clear();
-                if disks.send((found, mounts().await)).await.is_err() {
-                    return;
-                }
-            }
-            Err(error) => {
-                let text = error.to_string();
-                if text != last_logged_error {
-                    tracing::warn!(%error, "cannot list the node's disks");
-                    last_logged_error = text;
-                }
-            }
-        }
-    }
-}
-
-/// Lists the mounted file systems that could hold pools. Returns an empty list while one of them hangs.
-async fn mounts() -> Vec<Mount> {
-    let listed = tokio::task::spawn_blocking(mounts::list);
-    match tokio::time::timeout(DISK_SCAN_INTERVAL, listed).await {
-        Ok(Ok(Ok(mounts))) => mounts,
-        other => {
-            tracing::debug!(?other, "cannot list the mounted file systems");
-            Vec::new()
-        }
-    }
-}
-
-fn mount_message(mount: &Mount) -> proto::Mount {
-    proto::Mount {
-        path: mount.path.clone(),
-        filesystem: mount.filesystem.clone(),
-        capacity_bytes: mount.capacity,
-        free_bytes: mount.free,
-    }
-}
-
-fn disk_message(disk: &Disk) -> proto::Disk {
-    proto::Disk {
-        path: disk.path.clone(),
-        size_bytes: disk.size,
-        model: disk.model.clone(),
-        serial: disk.serial.clone(),
-        rotational: disk.rotational,
-        in_use: disk.in_use.clone().unwrap_or_default(),
-        wipeable: disk.leftover.is_some(),
-        identity: Some(proto::DiskIdentity {
-            wwid: disk.identity.wwid.clone(),
-            boot_id: disk.identity.boot.clone(),
-            number: disk.identity.number,
-        }),
-        fingerprint: match (&disk.leftover, &disk.fingerprint) {
-            (Some(_), Some(content)) => content.text().to_owned(),
-            _ => String::new(),
-        },
     }
 }

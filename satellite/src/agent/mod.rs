@@ -6,6 +6,7 @@
 //! actual state can be observed, and reconciliation resumes after a restart.
 
 pub mod controller_selection;
+mod disks;
 pub mod enrollment;
 pub mod inventory;
 mod local_api;

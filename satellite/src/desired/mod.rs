@@ -13,9 +13,11 @@ use stor_replication::scrub::ScrubTask;
 use stor_satellite_control::engine_control::{Limits, SecondaryAttachment};
 use stor_satellite_storage::pool::disk::fingerprint::{Fingerprint, WipeConfirmation};
 use stor_satellite_storage::pool::disk::identity::Identity;
+use stor_satellite_storage::pool::lvm::growth::Extension;
 use stor_satellite_storage::pool::lvm::{Device, ThinSpec};
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::{Kind, PoolSpec};
+use uuid::Uuid;
 
 use crate::gateway::DesiredTarget;
 use snapshots::{DesiredSnapshotReplica, Source};
@@ -41,6 +43,10 @@ pub struct Desired {
     pub pool_revisions: BTreeMap<String, u64>,
     /// Pools whose previous storage is to be abandoned.
     pub replaced_pools: BTreeSet<String>,
+    /// Pools that have been ready before, each with its ID if the catalogue has one.
+    pub established_pools: BTreeMap<String, Option<Uuid>>,
+    /// The extensions to perform, by pool name.
+    pub pool_extensions: BTreeMap<String, Extension>,
     /// Replicas to serve, create or delete.
     pub replicas: BTreeMap<(VolumeId, ReplicaId), DesiredReplica>,
     /// Snapshot replicas to keep or delete.
@@ -185,7 +191,20 @@ impl TryFrom<proto::Desired> for Desired {
             plain: from.plain_data,
             ..Self::default()
         };
-        for pool in from.pools {
+        for mut pool in from.pools {
+            if !pool.create {
+                desired
+                    .established_pools
+                    .insert(pool.name.clone(), pool.id.parse().ok());
+            }
+            let extension = pool.extension.take().map(|extension| Extension {
+                revision: extension.revision,
+                devices: extension.devices.into_iter().map(device).collect(),
+                size: extension.capacity_bytes,
+            });
+            desired
+                .pool_extensions
+                .extend(extension.map(|extension| (pool.name.clone(), extension)));
             desired
                 .replaced_pools
                 .extend(pool.replaces.then(|| pool.name.clone()));

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::pool::backing::{self, Backing};
+use crate::pool::disk::footprint::Footprint;
 use crate::pool::lvm::command::Lvm;
 use crate::pool::lvm::crash_recovery::Repair;
+use crate::pool::lvm::growth::Extension;
 use crate::pool::lvm::{ThinError, was_rejected};
 use crate::pool::orphans::{self, Expected, Orphan, RemovalFailures};
 use crate::pool::probe::SnapshotMethod;
@@ -62,6 +64,12 @@ pub struct PoolReport {
     pub obstacle: Option<String>,
     /// `obstacle` is a storage failure, not a lack of space.
     pub storage_failed: bool,
+    /// The disks under the pool.
+    pub footprint: Footprint,
+    /// See [`Backing::drift`].
+    pub drift: Vec<String>,
+    /// The revision and the result of the last extension.
+    pub extended: Option<(u64, Result<(), String>)>,
     /// See [`Backing::foreign_volume`].
     pub occupant: Option<String>,
     /// The result of the operation on each replica.
@@ -82,6 +90,8 @@ pub type Search = BTreeMap<Key, Result<Superblock, String>>;
 pub struct PoolWorker {
     pool: Option<Box<dyn Backing>>,
     max_volume: Option<u64>,
+    footprint: Footprint,
+    extended: Option<(u64, Result<(), String>)>,
     lvm: Lvm,
     snapshot_replicas: SnapshotScanner,
     last_orphan_scan: Option<(Instant, Arc<Expected>, Vec<Orphan>)>,
@@ -112,6 +122,8 @@ pub struct Task {
     pub remove: Vec<String>,
     /// A replica in the pool has failed: test whether the disk still accepts writes.
     pub test_disk: bool,
+    /// The extension that the catalogue waits for.
+    pub extension: Option<Extension>,
 }
 
 impl PoolWorker {
@@ -135,6 +147,23 @@ impl PoolWorker {
             .map_err(|error| error.to_string())
     }
 
+    fn open(&mut self, spec: &PoolSpec, opener: &OpenContext) -> Result<Box<dyn Backing>, PoolError> {
+        let mut pool = backing::open(spec, &self.lvm, opener)?;
+        // The deletion is retried as part of that replica's work, and must not prevent serving the other
+        // replicas.
+        let finished = pool.finish_deletions().unwrap_or_else(|error| {
+            tracing::warn!(pool = %spec.name, %error, "cannot remove the data of a deleted replica yet");
+            0
+        });
+        if let Err(error) = pool.store().release_stale_scan() {
+            tracing::warn!(pool = %spec.name, %error, "cannot clean up an interrupted metadata scan; space freed by volumes may stay allocated");
+        }
+        self.max_volume = pool.store().max_volume();
+        self.footprint = pool.footprint();
+        tracing::info!(pool = %spec.name, path = %spec.path.display(), finished, "pool opened");
+        Ok(pool)
+    }
+
     fn try_reconcile(
         &mut self,
         spec: &PoolSpec,
@@ -151,23 +180,24 @@ impl PoolWorker {
         if self.pool.as_deref().is_some_and(moved) {
             self.pool = None;
         }
-        let mut pool = if let Some(pool) = self.pool.take() {
-            pool
-        } else {
-            let mut pool = backing::open(spec, &self.lvm, opener)?;
-            // The deletion is retried as part of that replica's work, and must not prevent serving the other
-            // replicas.
-            let finished = pool.finish_deletions().unwrap_or_else(|error| {
-                tracing::warn!(pool = %spec.name, %error, "cannot remove the data of a deleted replica yet");
-                0
-            });
-            if let Err(error) = pool.store().release_stale_scan() {
-                tracing::warn!(pool = %spec.name, %error, "cannot clean up an interrupted metadata scan; space freed by volumes may stay allocated");
-            }
-            self.max_volume = pool.store().max_volume();
-            tracing::info!(pool = %spec.name, path = %spec.path.display(), finished, "pool opened");
-            pool
+        let mut pool = match self.pool.take() {
+            Some(pool) => pool,
+            None => self.open(spec, opener)?,
         };
+        let mut last_cache = opener.cache.clone();
+        if let Some(extension) = &task.extension
+            && self
+                .extended
+                .as_ref()
+                .is_none_or(|(done, _)| *done != extension.revision)
+        {
+            // A disk that was plugged in since the last job would otherwise look like one that has lost power.
+            (_, last_cache) = pool.write_cache(boot, last_cache.as_ref());
+            let result = pool.extend(extension).map_err(|error| error.to_string());
+            self.extended = Some((extension.revision, result));
+            drop(pool);
+            pool = self.open(spec, opener)?;
+        }
         let usage = pool.usage()?;
         let obstacle = pool
             .obstacle(usage)
@@ -214,7 +244,7 @@ impl PoolWorker {
         } else {
             self.scan_orphans(&pool.store(), task)
         };
-        let (cache, cache_state) = pool.write_cache(boot, opener.cache.as_ref());
+        let (cache, cache_state) = pool.write_cache(boot, last_cache.as_ref());
         let report = PoolReport {
             snapshot_replicas,
             orphans,
@@ -225,6 +255,9 @@ impl PoolWorker {
             usage,
             max_volume: self.max_volume,
             snapshots: pool.snapshots(),
+            footprint: self.footprint.clone(),
+            drift: pool.drift(),
+            extended: self.extended.clone(),
             occupant: pool.foreign_volume(),
             obstacle,
             storage_failed,

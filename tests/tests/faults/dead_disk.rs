@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::ensure;
-use stor_api::objects::{PoolState, SnapshotCopyState};
+use stor_api::objects::{MemberRole, NodeState, PoolState, SnapshotCopyState};
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
@@ -46,6 +46,55 @@ fn wait_snapshot_on(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<()> {
         } else {
             Err(format!("{copies:?}"))
         })
+    })
+}
+
+#[test]
+fn reinstalled_node_waits_for_its_disk() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
+        let history = volume.fill_and_detach(64)?;
+        wait::until(wait::LONG, "the catalogue has the pool's ID", || {
+            Ok(cluster
+                .run(cluster.client().pool_details(POOL, "s1"))?
+                .id
+                .is_some())
+        })?;
+        cluster.kill(&["s1"])?;
+        let state = cluster.dir().join("s1");
+        let (pool, disk) = (state.join("pool"), cluster.dir().join("disk"));
+        fs::rename(&pool, &disk)?;
+        fs::remove_dir_all(&state)?;
+        fs::create_dir_all(&pool)?;
+        cluster.wait_node("s1", NodeState::Offline)?;
+        cluster.write_token(MemberRole::Node, "s1")?;
+        cluster.start_again(&["s1"])?;
+        wait_pool(cluster, "s1", PoolState::Failed)?;
+        ensure!(
+            fs::read_dir(&pool)?.count() == 0,
+            "the empty mount point was written to"
+        );
+
+        // A disk from an earlier pool with the same name is not the pool's either.
+        let marker = fs::read_to_string(disk.join("stor-pool.json"))?;
+        let id = cluster
+            .run(cluster.client().pool_details(POOL, "s1"))?
+            .id
+            .unwrap_or_default();
+        fs::write(
+            pool.join("stor-pool.json"),
+            marker.replace(&id, &uuid::Uuid::new_v4().to_string()),
+        )?;
+        wait::until(wait::LONG, "the other disk is rejected", || {
+            Ok(cluster
+                .run(cluster.client().pool(POOL, "s1"))?
+                .error
+                .contains(&format!("expected {id}")))
+        })?;
+        fs::remove_dir_all(&pool)?;
+        fs::rename(&disk, &pool)?;
+        volume.wait_in_sync()?;
+        volume.verify_and_detach(CLIENT, &volume.attach_socket()?, history)
     })
 }
 

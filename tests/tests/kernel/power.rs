@@ -1,4 +1,5 @@
-//! Power failure of a whole cluster while a volume with replicas in LVM thin pools is in use.
+//! Power failure of a whole cluster while a volume with replicas in LVM thin pools is in use. The disks of the pools
+//! come back in another order.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -76,7 +77,7 @@ fn check_power_failure(driver: Driver, root: &Path) -> anyhow::Result<()> {
         ("raw1", POOL_DISK_BYTES),
         ("raw2", POOL_DISK_BYTES),
     ];
-    let disks: Vec<_> = disks
+    let mut disks: Vec<_> = disks
         .into_iter()
         .map(|(name, size)| vm::disk(&root.join(name), size))
         .collect::<Result<_, _>>()?;
@@ -105,6 +106,7 @@ fn check_power_failure(driver: Driver, root: &Path) -> anyhow::Result<()> {
     vm.run("cd /srv/tree && head -c 20M /dev/urandom >unsynced")?;
     vm.cut_power();
 
+    disks.swap(1, 2);
     vm = start(driver, &disks, programs)?;
     // The volume was attached before the power failure, so its device must reappear.
     if let Err(error) = vm.run_within(START_TIMEOUT, "until [ -b /dev/stor/db ]; do sleep 0.2; done") {
@@ -121,6 +123,8 @@ fn check_power_failure(driver: Driver, root: &Path) -> anyhow::Result<()> {
         START_TIMEOUT,
         &with_env(
             "umount /srv/tree
+             storctl pool describe thin --node s1 | grep \"^Disks.*$(realpath /dev/ubdc)\"
+             storctl disk list --node s1 | grep \"$(realpath /dev/ubdc) .*holds pool thin of node s1\"
              storctl volume detach db --node k1
              for left in /sys/block/nbd*/backend /sys/block/ublkb* /dev/stor/db; do
                  if [ -e \"$left\" ]; then echo \"$left is left\"; exit 1; fi

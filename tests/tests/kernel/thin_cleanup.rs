@@ -67,7 +67,10 @@ fn scenario(cluster: &mut Cluster) -> anyhow::Result<()> {
     ensure!(message.contains("missing 1 of its disks"), "{message}");
     println!("{message}");
     for line in ["vgreduce --removemissing --force vga", "vgremove vga"] {
-        ensure!(message.contains(&format!("`{line}`")), "{message}");
+        ensure!(
+            message.contains(&format!("`stor-satellite lvm {line}`")),
+            "{message}"
+        );
         lvm(&format!("{line} --yes"))?;
     }
     wait_disk(cluster, first, str::is_empty)?;

@@ -136,9 +136,10 @@ fn full_pool_is_reported_and_replica_is_ejected_until_extended() -> anyhow::Resu
             wait_pool_check(cluster, "s1", "POOL_FAILED", "is full")?;
             check_create_is_rejected(cluster, "is full")?;
             let waiting = start_write_waiting_for_space(only, single)?;
-            // Extend the pool manually, as an administrator would.
-            run_ok("lvm", &["vgextend", "-y", group, Disk::D.path()])?;
-            run_ok("lvm", &["lvextend", "-l", "+100%FREE", FIRST.2])?;
+            cluster.storctl_line(&format!(
+                "pool extend {POOL} --node s1 --device {}",
+                Disk::D.path()
+            ))?;
             let written = waiting.join();
             let mut single = written.map_err(|_| anyhow::anyhow!("the writer panicked"))??;
             check_added_disk_is_not_cache_loss(cluster, &mut single)?;
@@ -295,7 +296,7 @@ fn check_metadata_exhaustion(cluster: &Cluster) -> anyhow::Result<()> {
     open.flush()?;
     volume.wait_membership("s3", false)?;
 
-    run_ok("lvm", &["lvextend", "-q", "--poolmetadatasize", "+6M", &thin])?;
+    cluster.storctl_line(&format!("pool extend {POOL} --node s3 --by 8Mi"))?;
     wait::until(wait::LONG, "the pool is usable again", || {
         Ok(pool(cluster, "s3").is_ok())
     })?;

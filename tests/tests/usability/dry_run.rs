@@ -99,6 +99,7 @@ webhook delete w";
 
 /// Changes for which this cluster lacks something. Their dry runs may be refused.
 const OTHERS: &str = "\
+pool extend sp01 --node s1
 pool replace sp01 --node s1
 pool delete sp01 --node s1
 volume adopt a

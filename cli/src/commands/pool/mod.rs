@@ -2,6 +2,7 @@
 
 mod check;
 mod discover;
+mod extend;
 mod replace;
 mod several_nodes;
 mod wipe;
@@ -90,6 +91,8 @@ pub(crate) enum PoolVerb {
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
     },
+    /// Give an LVM thin pool more space: add a disk, or use the new space of one that has grown
+    Extend(extend::ExtendArgs),
     /// Replace the failed disk of a pool and rebuild its replicas
     Replace(replace::ReplaceArgs),
     /// Delete an empty pool from a node
@@ -201,6 +204,7 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
         }
         PoolVerb::Check { node, remove } => check::run(context, node, remove).await,
         PoolVerb::ClearErrors { name, node } => clear_errors(context, &name, &node).await,
+        PoolVerb::Extend(args) => extend::run(context, args).await,
         PoolVerb::Replace(args) => replace::run(context, args).await,
         PoolVerb::Delete { name, node, force } => {
             context
@@ -255,10 +259,7 @@ async fn wait_until_ready(context: &Context, spec: &PoolSpec, is_new: bool) -> R
         let pool = context.client.pool(&spec.name, &spec.node).await?;
         match pool.state {
             PoolState::Ready => Ok(PollResult::Done(pool)),
-            PoolState::Pending => Ok(PollResult::Pending(
-                "the node has not reported the pool yet".to_owned(),
-                None,
-            )),
+            PoolState::Pending => Ok(PollResult::Pending(pending_reason(&pool), None)),
             PoolState::Offline => Ok(PollResult::Pending(
                 format!("node {} is offline", spec.node),
                 None,
@@ -267,6 +268,15 @@ async fn wait_until_ready(context: &Context, spec: &PoolSpec, is_new: bool) -> R
         }
     })
     .await
+}
+
+/// Says what the node is doing with a pool that it has not reported yet.
+fn pending_reason(pool: &Pool) -> String {
+    if pool.devices.is_empty() {
+        format!("the node is checking {}", pool.dir)
+    } else {
+        format!("the node is creating the thin pool {}", location(pool))
+    }
 }
 
 /// Builds the error for a pool that its node cannot use. If this command created the pool, it is deleted
@@ -447,6 +457,11 @@ fn describe(pool: &PoolDetails) -> String {
             if pool.replicas == 1 { "" } else { "s" }
         )
     };
+    let first_disks = if pool.devices == pool.disks {
+        String::new()
+    } else {
+        pool.devices.join(" ")
+    };
     let mut fields = Fields::default();
     fields
         .field("Name", pool.name.as_str())
@@ -471,7 +486,9 @@ fn describe(pool: &PoolDetails) -> String {
             },
             pool.dir.as_str(),
         )
-        .optional("Disks", &pool.devices.join(" "))
+        .optional("ID", pool.id.as_deref().unwrap_or_default())
+        .optional("Disks", &pool.disks.join(" "))
+        .optional("Created from", &first_disks)
         .field("Capacity", reported(pool, pool.capacity_bytes))
         .field("Free", reported(pool, pool.free_bytes))
         .optional("Full in", &pool.full_in_seconds.map(rounded).unwrap_or_default())

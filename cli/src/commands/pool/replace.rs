@@ -125,12 +125,7 @@ async fn progress(
     let pool = context.client.pool(name, node).await?;
     match pool.state {
         PoolState::Ready => {}
-        PoolState::Pending => {
-            return Ok(PollResult::Pending(
-                "the node has not reported the pool yet".to_owned(),
-                None,
-            ));
-        }
+        PoolState::Pending => return Ok(PollResult::Pending(super::pending_reason(&pool), None)),
         PoolState::Offline => return Ok(PollResult::Pending(format!("node {node} is offline"), None)),
         PoolState::Failed => {
             let title = format!("cannot use the new storage of pool {name} on {node}");

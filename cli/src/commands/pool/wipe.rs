@@ -2,7 +2,7 @@
 //! had at that time.
 
 use stor_api::client::Filter;
-use stor_api::objects::{Disk, PoolSpec};
+use stor_api::objects::{DiskDetails, PoolSpec};
 use stor_api::size;
 
 use crate::context::Context;
@@ -18,7 +18,7 @@ pub(super) async fn confirm_wipe(
     spec: &PoolSpec,
     verb: &str,
 ) -> Result<Vec<String>, Failure> {
-    let disks = disks_with_data(context, spec).await?;
+    let disks = disks_with_data(context, spec, verb == "replace").await?;
     if !disks.is_empty() {
         let lines: Vec<_> = disks.iter().map(describe_disk).collect();
         let question = format!(
@@ -31,7 +31,7 @@ pub(super) async fn confirm_wipe(
             &command_line(spec, verb, &format!("--node {}", spec.node)),
         )?;
     }
-    Ok(disks.into_iter().map(|disk| disk.version).collect())
+    Ok(disks.into_iter().map(|details| details.disk.version).collect())
 }
 
 /// Asks once for the disks of several nodes, before any pool is created, and limits the wipe in each of
@@ -43,13 +43,13 @@ pub(super) async fn confirm_wipe_on_nodes(
 ) -> Result<(), Failure> {
     let mut lines = Vec::new();
     for spec in specs.iter_mut() {
-        let disks = disks_with_data(context, spec).await?;
+        let disks = disks_with_data(context, spec, false).await?;
         lines.extend(
             disks
                 .iter()
                 .map(|disk| format!("node {}: {}", spec.node, describe_disk(disk))),
         );
-        spec.shown = disks.into_iter().map(|disk| disk.version).collect();
+        spec.shown = disks.into_iter().map(|details| details.disk.version).collect();
         // An empty list would confirm every disk.
         spec.wipe = !spec.shown.is_empty();
     }
@@ -67,18 +67,33 @@ pub(super) async fn confirm_wipe_on_nodes(
     context.confirm(&question, &command_line(spec, "create", &selection))
 }
 
-async fn disks_with_data(context: &Context, spec: &PoolSpec) -> Result<Vec<Disk>, Failure> {
+async fn disks_with_data(
+    context: &Context,
+    spec: &PoolSpec,
+    is_replacement: bool,
+) -> Result<Vec<DiskDetails>, Failure> {
     let filter = Filter {
         node: Some(spec.node.clone()),
         volume: None,
         tenant: None,
     };
-    let mut disks = context.client.disks(&filter).await?;
-    disks.retain(|disk| spec.devices.contains(&disk.path) && disk.wipeable);
+    let mut disks = context.client.disks_with_details(&filter).await?;
+    disks.retain(|disk| {
+        let is_named = spec
+            .devices
+            .iter()
+            .any(|path| *path == disk.path || disk.links.contains(path));
+        // A pool that is replaced gives up its disk.
+        let is_own = disk
+            .pool
+            .as_ref()
+            .is_some_and(|pool| (&pool.name, &pool.node) == (&spec.name, &spec.node));
+        is_named && (disk.wipeable || is_own && is_replacement)
+    });
     Ok(disks)
 }
 
-fn describe_disk(disk: &Disk) -> String {
+fn describe_disk(disk: &DiskDetails) -> String {
     let size = format!("({})", size::format(disk.size_bytes));
     let words = [disk.path.as_str(), &size, &disk.model, &disk.serial, &disk.in_use];
     let words: Vec<_> = words.into_iter().filter(|word| !word.is_empty()).collect();

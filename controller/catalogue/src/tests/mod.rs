@@ -40,6 +40,7 @@ mod multi_attach;
 mod node_expiry;
 mod objects;
 mod placement_controls;
+mod pool_disks;
 mod pool_failure;
 mod replicas;
 mod resize_cancel;

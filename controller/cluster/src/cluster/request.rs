@@ -5,7 +5,7 @@ use std::time::Duration;
 use stor_proto::satellite::from_controller::Kind;
 use stor_proto::satellite::{
     ChangedBlocks, CheckRequest, CheckResponse, ChunkRequest, ChunkResponse, FindChangedBlocks, ProbeRequest,
-    ProbeResponse, RemoteRequest, RemoteResponse,
+    ProbeResponse, RemoteRequest, RemoteResponse, ScanRequest, ScanResponse,
 };
 
 use super::pending::Pending;
@@ -61,6 +61,7 @@ pub(crate) struct Requests {
     checks: Pending<CheckResponse>,
     probes: Pending<ProbeResponse>,
     chunks: Pending<ChunkResponse>,
+    scans: Pending<ScanResponse>,
 }
 
 impl Request for FindChangedBlocks {
@@ -111,6 +112,20 @@ impl Request for ProbeRequest {
 
     fn pending(all: &Requests) -> &Pending<ProbeResponse> {
         &all.probes
+    }
+}
+
+impl Request for ScanRequest {
+    type Response = ScanResponse;
+    /// A scan takes less than a second, unless a disk hangs. A client tries the next controller after 10 s.
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(5));
+
+    fn into_message(self, id: u64) -> Kind {
+        Kind::ScanRequest(Self { id })
+    }
+
+    fn pending(all: &Requests) -> &Pending<ScanResponse> {
+        &all.scans
     }
 }
 

@@ -12,6 +12,7 @@ pub mod checksums;
 mod class_change;
 pub mod class_timeouts;
 pub mod consequences;
+pub mod disks;
 pub mod engine_rollout;
 mod error;
 pub mod io;

@@ -26,6 +26,7 @@ mod offline_resync;
 mod overwrites;
 mod pacing;
 mod pending_changes;
+mod pool_disks;
 mod primary_follows_use;
 mod rebalance;
 mod recovery;
@@ -87,6 +88,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(scans::VolumeScan::default()),
             Box::new(scrubs::DueScrubs),
             Box::new(node_expiry::NodeExpiry),
+            Box::new(pool_disks::PoolDisks),
             Box::new(trash::TrashExpiry::new()),
             Box::new(index_reload::IndexReload::default()),
         ],

@@ -6,7 +6,7 @@ use sqlx::SqliteConnection;
 use stor_api::name::TransportKind;
 use stor_catalogue::attachment::{Attachment, Purpose};
 use stor_catalogue::node::{self, data_addresses};
-use stor_catalogue::pool::{self, NodePool};
+use stor_catalogue::pool::{self, Device, Extension, NodePool};
 use stor_catalogue::replica::{self, ReplicaPhase, Tombstone};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::signing_key::{self, TokenSigningKey};
@@ -295,8 +295,8 @@ pub fn desired(
     }
 }
 
-fn pool(row: NodePool) -> proto::Pool {
-    let devices = row.devices.into_iter().map(|device| proto::PoolDevice {
+fn devices(devices: Vec<Device>) -> Vec<proto::PoolDevice> {
+    let devices = devices.into_iter().map(|device| proto::PoolDevice {
         path: device.path,
         size_bytes: device.size,
         model: device.model,
@@ -311,15 +311,29 @@ fn pool(row: NodePool) -> proto::Pool {
             fingerprint: consent.fingerprint,
         }),
     });
+    devices.collect()
+}
+
+fn pool(row: NodePool) -> proto::Pool {
+    let extension = row.extension.filter(Extension::is_running);
     proto::Pool {
         name: row.name,
         kind: row.kind.word().to_owned(),
         path: row.dir,
-        devices: devices.collect(),
+        devices: devices(row.devices),
         create: !row.ready,
         adopt: row.adopt,
         revision: if row.ready { 0 } else { row.revision },
         replaces: row.replaced && !row.ready,
+        id: row
+            .identity
+            .map(|identity| identity.id.to_string())
+            .unwrap_or_default(),
+        extension: extension.map(|extension| proto::PoolExtension {
+            revision: extension.revision,
+            devices: devices(extension.spec.devices),
+            capacity_bytes: extension.spec.capacity,
+        }),
     }
 }
 

@@ -36,7 +36,7 @@ use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
     CheckRequest, ChunkRequest, FindChangedBlocks, FromController, FromSatellite, ProbeRequest,
-    RemoteRequest, Welcome, from_controller, from_satellite,
+    RemoteRequest, ScanRequest, Welcome, from_controller, from_satellite,
 };
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -370,6 +370,12 @@ impl<'a> Session<'a> {
                 self.cluster
                     .sessions
                     .complete::<ProbeRequest>(self.node, response.id, response);
+                Ok(())
+            }
+            Some(from_satellite::Kind::ScanResponse(response)) => {
+                self.cluster
+                    .sessions
+                    .complete::<ScanRequest>(self.node, response.id, response);
                 Ok(())
             }
             Some(from_satellite::Kind::ChunkResponse(response)) => {

@@ -76,6 +76,8 @@ fn storage_node_receives_only_its_own_replicas() {
         9,
         vec![NodePool {
             replaced: false,
+            identity: None,
+            extension: None,
             name: "sp01".into(),
             kind: PoolKind::File,
             dir: "/p".into(),

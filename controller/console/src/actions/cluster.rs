@@ -3,7 +3,7 @@
 use stor_input::settings::Kind::Tenant;
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Switch, Text};
+use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
 use super::field::{Field, fixed, optional, required, setting};
 
 const ON_NODE: Action = Action {
@@ -177,6 +177,21 @@ pub(super) const ACTIONS: &[Action] = &[
         ],
         confirm: Some("{devices}"),
         ..POOL_CREATE
+    },
+    Action {
+        id: "pool-extend",
+        label: "Extend",
+        title: "Extend {pool} on {node}",
+        description: "Add unused disks, or give none to use the new space of disks that have grown. A pool cannot \
+                      shrink again.",
+        operation: "pools_extend",
+        request: "POST /pools/{pool}/nodes/{node}/extend",
+        command: "pool extend {pool} --node {node}",
+        fields: &[
+            optional("devices", "Disks to add", List, "--device", "/dev/nvme3n1"),
+            optional("by_bytes", "Add only this much", Size, "--by", "all new space"),
+        ],
+        ..ON_NODE
     },
     Action {
         id: "pool-set",

@@ -118,6 +118,12 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
         @for pool in pools.iter().filter(|pool| !pool.error.is_empty()) {
             p.notice.bad { "Pool " (text(&pool.name)) ": " (widgets::sentence(&pool.error)) }
         }
+        @for (pool, extension) in pools.iter().filter_map(|pool| Some((&pool.name, pool.extension.as_ref()?))) {
+            @if extension.running { p.notice { "Pool " (text(pool)) " is being extended." } }
+            @if let Some(error) = &extension.error {
+                p.notice { "The last extension of pool " (text(pool)) " failed. " (widgets::sentence(error)) }
+            }
+        }
         div.columns { (card("Details", "", facts)) (card("Prerequisites", "", prerequisites(&node, &pools))) }
         @if is_storage { (card("Pools", button(session, "pool-create", &params), pool_table(session, &pools))) }
         @if let Some(disks) = disks { (card("Disks", "", disk_table(session, &disks))) }
@@ -168,6 +174,7 @@ fn pool_table(session: &Session, pools: &[PoolDetails]) -> Markup {
             html! { (pool.checksum_errors) @if pool.checksum_errors > 0 { p.muted { (pool.checksum_repairs) " repaired" } } },
             chips(&pool.tags),
             html! { (button(session, "pool-set", &params))
+                @if pool.kind != "file" { (button(session, "pool-extend", &params)) }
                 @if pool.state != PoolState::Ready { (button(session, "pool-replace", &params)) }
                 @if pool.checksum_errors > 0 { (button(session, "pool-clear-errors", &params)) }
             (button(session, "pool-delete", &params)) },

@@ -46,6 +46,8 @@ mod tests {
     fn provisioned_bytes_count_in_every_pool_of_file_system() {
         let pool = |node: &str, provisioned| Pool {
             errors: stor_catalogue::pool::PoolErrors::default(),
+            identity: None,
+            extension: None,
             spec: StoredPoolSpec {
                 name: "sp01".into(),
                 node: node.into(),

@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{
-    Check, Controller, ControllerRole, Health, Node, NodeState, Pool, PoolState, Replica, ReplicaState,
-    Severity, Status, Tombstone, TombstoneState, Volume, VolumeState,
+    Check, Controller, ControllerRole, Health, Node, NodeState, Replica, ReplicaState, Severity, Status,
+    Tombstone, TombstoneState, Volume, VolumeState,
 };
-use stor_api::size;
 use stor_catalogue::volume;
-use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::FaultKind;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{EjectReason, SyncState};
@@ -19,20 +17,12 @@ use super::volume::{engine, replacement};
 use super::{ca_rotation, evacuation, recovery, scrubs, summary};
 use crate::observed::Observations;
 
-/// Fill levels, in percent, at which a pool is reported. From the last level, no new replicas are placed in
-/// it.
-const FULL_THRESHOLDS: [u128; 3] = [80, 90, 95];
-/// Fill level, in percent, at which the metadata of a thin pool is reported. From 90 %, no new replicas are
-/// placed in it.
-const METADATA_FULL_PERCENT: u128 = 75;
-
 /// Builds the status summary of the cluster.
 pub fn status(inputs: StatusInputs<'_>) -> Status {
     let mut checks = controllers(&inputs.controllers);
     checks.extend(nodes(inputs.nodes, &disposable_nodes(&inputs)));
     checks.extend(super::duplicates::checks(&inputs));
-    checks.extend(pools(inputs.pools));
-    checks.extend(unreleased_pools(inputs.observed));
+    checks.extend(super::pools::checks(inputs.pools, inputs.observed));
     checks.extend(volumes(inputs.rows, inputs.volumes, inputs.observed));
     checks.extend(super::waits::checks(inputs.rows, inputs.observed));
     checks.extend(super::overload::checks(inputs.rows, inputs.observed));
@@ -209,105 +199,6 @@ fn nodes(nodes: &[Node], disposable: &BTreeSet<&str>) -> Vec<Check> {
             }
         })
         .collect()
-}
-
-fn pools(pools: &[Pool]) -> Vec<Check> {
-    let mut checks = Vec::new();
-    for pool in pools {
-        let (name, object) = (
-            format!("{} on {}", pool.name, pool.node),
-            format!("pool/{}/{}", pool.name, pool.node),
-        );
-        match pool.state {
-            // The pool is only full. Its disk works and must not be replaced.
-            PoolState::Failed if pool.capacity_bytes > 0 && pool.free_bytes < MIN_POOL_FREE_BYTES => checks.push(check(
-                "POOL_FAILED",
-                Severity::Error,
-                format!("pool {name} is unusable: {}", pool.error),
-                object,
-                "enlarge the pool, delete volumes or snapshots in it, or move replicas to other pools: \
-                 storctl rebalance",
-            )),
-            PoolState::Failed => checks.push(check(
-                "POOL_FAILED",
-                Severity::Error,
-                format!("pool {name} is unusable: {}", pool.error),
-                object,
-                &format!(
-                    "check the pool's directory or volume group, and its disk, on the node; if the disk is dead, install \
-                     a new one and run: storctl pool replace {} --node {}{}",
-                    pool.name,
-                    pool.node,
-                    if pool.kind == "file" { "" } else { " --device DEV" }
-                ),
-            )),
-            PoolState::Ready if pool.capacity_bytes > 0 => {
-                checks.extend(metadata(pool, &name, &object));
-                let used = u128::from(pool.capacity_bytes.saturating_sub(pool.free_bytes)) * 100
-                    / u128::from(pool.capacity_bytes);
-                let Some(level) = FULL_THRESHOLDS.iter().rev().find(|level| used >= **level) else {
-                    continue;
-                };
-                let severity = if *level >= 90 {
-                    Severity::Error
-                } else {
-                    Severity::Warning
-                };
-                checks.push(check(
-                    "POOL_FULL",
-                    severity,
-                    format!("pool {name} is {used} % full ({} free)", size::format(pool.free_bytes)),
-                    object,
-                    "enlarge the pool, add a pool on another node, or delete volumes and purge those in the trash; at \
-                     95 % no new replicas are placed in the pool",
-                ));
-            }
-            PoolState::Ready | PoolState::Pending | PoolState::Offline => {}
-        }
-    }
-    checks
-}
-
-/// Checks for deleted pools whose disks have not been released.
-fn unreleased_pools(observed: &Observations) -> Vec<Check> {
-    let online = observed.nodes().filter(|(node, _)| observed.node(node).is_some());
-    let unreleased = online
-        .flat_map(|(node, node_report)| node_report.unreleased_pools.iter().map(move |pool| (node, pool)));
-    unreleased
-        .map(|(node, pool)| {
-            check(
-                "POOL_LEFT",
-                Severity::Warning,
-                format!(
-                    "pool {} was deleted, but node {node} cannot release its storage: {}",
-                    pool.name, pool.error
-                ),
-                format!("pool/{}/{node}", pool.name),
-                "fix the reported error; the node retries every few seconds",
-            )
-        })
-        .collect()
-}
-
-/// Checks the metadata usage of a thin pool. Metadata fills up before data only with many snapshots, but the
-/// consequences are worse.
-fn metadata(pool: &Pool, name: &str, object: &str) -> Option<Check> {
-    let used = u128::from(pool.metadata_used_bytes) * 100 / u128::from(pool.metadata_capacity_bytes.max(1));
-    (used >= METADATA_FULL_PERCENT).then(|| {
-        check(
-            "POOL_METADATA_FULL",
-            Severity::Error,
-            format!("the metadata of pool {name} is {used} % full; when it is full, its replicas fail"),
-            object.to_owned(),
-            &format!(
-                "grow the metadata on the node: run `vgextend --metadatasize 64m {} DISK` unless the \
-                 volume group has free space (one created by Stor has none), then `lvextend \
-                 --poolmetadatasize +SIZE {}`; or delete snapshots",
-                pool.dir.split('/').next().unwrap_or_default(),
-                pool.dir
-            ),
-        )
-    })
 }
 
 /// Lists the nodes that hold an in-sync replica, whether or not they are online.

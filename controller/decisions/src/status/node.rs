@@ -1,16 +1,14 @@
-//! API objects for nodes, disks, pools, classes and events.
+//! API objects for nodes, pools, classes and events.
 
 use std::collections::BTreeMap;
 
-use prost::Message as _;
 use stor_api::objects::{
-    ClassDetails, ClassSpec, Disk, Event, Locality, Mount, Node, NodeDetails, NodeKind, NodeLeaving,
-    NodeState, Orphan, Pool, PoolState, Severity, Transport,
+    ClassDetails, ClassSpec, Event, Locality, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState,
+    Orphan, Pool, PoolState, Severity, Transport,
 };
 use stor_catalogue::class::Class;
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::{event, pool};
-use stor_proto::satellite as proto;
 
 use crate::observed::Observations;
 use crate::placement::provision_limit;
@@ -136,35 +134,6 @@ pub fn class(row: &Class) -> ClassDetails {
     class.ceiling = row.ceiling.into();
     (class.volumes, class.revision) = (row.volumes, row.revision);
     class
-}
-
-/// The fingerprint of a disk as its node reports it. For an unused disk, it also covers the contents.
-pub fn disk_version(disk: &proto::Disk) -> String {
-    let digest = blake3::hash(&disk.encode_to_vec()).to_hex();
-    digest.chars().take(32).collect()
-}
-
-/// The block devices that online nodes report, sorted by node and path.
-pub fn disks(observed: &Observations, node: Option<&str>) -> Vec<Disk> {
-    let mut disks: Vec<Disk> = observed
-        .nodes()
-        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && observed.online(name))
-        .flat_map(|(name, last_report)| {
-            last_report.disks.iter().map(move |disk| Disk {
-                node: name.to_owned(),
-                path: disk.path.clone(),
-                size_bytes: disk.size_bytes,
-                model: disk.model.clone(),
-                serial: disk.serial.clone(),
-                rotational: disk.rotational,
-                in_use: disk.in_use.clone(),
-                wipeable: disk.wipeable,
-                version: disk_version(disk),
-            })
-        })
-        .collect();
-    disks.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
-    disks
 }
 
 /// The file systems that could hold pools, sorted by node and path.

@@ -25,6 +25,7 @@ use uuid::Uuid;
 use crate::observed::{LOST_AFTER, NodeReport, OFFLINE_AFTER, Observations};
 use crate::status;
 
+mod disks;
 mod fsck;
 mod health;
 mod nodes;
@@ -210,6 +211,8 @@ fn pool_row(node: &str) -> Pool {
         ready: true,
         revision: 2,
         errors: stor_catalogue::pool::PoolErrors::default(),
+        identity: None,
+        extension: None,
     }
 }
 

@@ -27,6 +27,8 @@ pub(crate) mod openapi;
 mod orphans;
 mod own_token;
 mod pool_backing;
+mod pool_disks;
+mod pool_extend;
 mod pool_replace;
 mod pools;
 mod probes;
@@ -92,6 +94,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(pools::set), Admin, NoTenants)
         .route(endpoint!(pools::delete), Admin, NoTenants)
         .route(endpoint!(pools::clear_errors), Operator, NoTenants)
+        .route(endpoint!(pool_extend::extend), Admin, NoTenants)
         .route(endpoint!(pool_replace::replace), Admin, NoTenants)
         .route(endpoint!(rebalance::get), Viewer, NoTenants)
         .route(endpoint!(rebalance::start), Operator, NoTenants)

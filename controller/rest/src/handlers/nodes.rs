@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeSpec, NodeUpdate, Page};
+use stor_api::objects::{DiskDetails, NodeDetails, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
@@ -177,7 +177,7 @@ pub(super) async fn delete(
 
 /// List the block devices of the online nodes.
 #[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<DiskDetails>), (status = "default", body = Problem)))]
 pub(super) async fn disks(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -188,8 +188,14 @@ pub(super) async fn disks(
     {
         return Err(Failure::not_found(Kind::Node, node));
     }
-    let disks = status::disks(&view.observations, list.node.as_deref());
-    Ok(paginate(disks, &list, |disk: &Disk| {
+    let (cluster, pools) = super::pool_disks::catalogue_pools(&mut view).await?;
+    let owners = status::DiskOwners {
+        cluster: &cluster,
+        pools: &pools,
+        observed: &view.observations,
+    };
+    let disks = owners.disks(list.node.as_deref());
+    Ok(paginate(disks, &list, |disk: &DiskDetails| {
         format!("{} {}", disk.node, disk.path)
     }))
 }

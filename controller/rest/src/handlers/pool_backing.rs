@@ -1,18 +1,12 @@
-//! Validation of a new pool's backing storage: a directory, an existing LVM thin pool, or disks that must be
-//! free or confirmed for wiping.
+//! Validation of a new pool's backing storage: a directory, an existing LVM thin pool, or disks for a new one.
 
 use stor_api::objects::PoolSpec;
-use stor_catalogue::node;
-use stor_catalogue::outcome::Kind;
-use stor_catalogue::pool::{self, Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
+use stor_catalogue::pool::{self, Device, PoolKind, StoredPoolSpec};
 use stor_cluster::cluster::Context;
-use stor_decisions::status;
-use stor_proto::satellite::Disk;
 
+use super::pool_disks;
 use crate::problem::Failure;
 
-/// Maximum number of disks in one pool. LVM itself allows more.
-const MAX_DEVICES: usize = 64;
 /// Maximum length in bytes of a volume group or thin pool name, with hyphens counted twice. A device-mapper
 /// name has at most 127 bytes and also contains the logical volume's name, which has up to 84 bytes for a
 /// snapshot.
@@ -85,25 +79,14 @@ pub(super) async fn resolve(ctx: &Context, spec: &PoolSpec, disks: Disks) -> Res
 /// Describes the creation of the pool as a step of a dry-run plan.
 pub(super) fn step(spec: &StoredPoolSpec) -> String {
     let StoredPoolSpec { name, node, dir, .. } = spec;
-    let paths: Vec<_> = spec.devices.iter().map(|device| device.path.as_str()).collect();
     match spec.kind {
         PoolKind::File => format!("create pool {name} on node {node} in {dir}"),
-        PoolKind::LvmThin if paths.is_empty() => {
+        PoolKind::LvmThin if spec.devices.is_empty() => {
             format!("create pool {name} on node {node} from the LVM thin pool {dir}")
         }
         PoolKind::LvmThin => {
-            let wiped = spec
-                .devices
-                .iter()
-                .filter(|device| device.wipe_confirmation.is_some());
-            let wiped: Vec<_> = wiped.map(|device| device.path.as_str()).collect();
-            let wipe = if wiped.is_empty() {
-                String::new()
-            } else {
-                format!(", erasing the data on {}", wiped.join(", "))
-            };
-            let paths = paths.join(", ");
-            format!("create pool {name} on node {node} with the new LVM thin pool {dir} on {paths}{wipe}")
+            let disks = pool_disks::describe(&spec.devices);
+            format!("create pool {name} on node {node} with the new LVM thin pool {dir} on {disks}")
         }
     }
 }
@@ -187,97 +170,26 @@ async fn devices(
     spec: &PoolSpec,
     disks: Disks,
 ) -> Result<(Vec<Device>, Option<String>), Failure> {
-    if spec.devices.is_empty() {
-        if spec.wipe {
-            return Err(Failure::invalid("--wipe requires at least one disk"));
-        }
-        return Ok((Vec::new(), None));
+    let paths = pool_disks::sorted_paths(spec)?;
+    let row = pool::pool(ctx.read_view().await?.rows(), &spec.name, &spec.node).await?;
+    let recorded = row.filter(|row| {
+        disks == Disks::AsRecorded && !paths.is_empty() && row.spec.devices.len() == paths.len()
+    });
+    let as_recorded = |row: pool::Pool| (row.spec.devices, Some(row.spec.dir));
+    let has_paths = |row: &pool::Pool| row.spec.devices.iter().map(|device| &device.path).eq(&paths);
+    if let Some(row) = recorded.clone().filter(has_paths) {
+        return Ok(as_recorded(row));
     }
-    let mut paths = spec.devices.clone();
-    paths.sort();
-    paths.dedup();
-    if paths.len() != spec.devices.len() || paths.len() > MAX_DEVICES {
-        return Err(Failure::invalid(format!(
-            "a pool can have at most {MAX_DEVICES} disks, and each may be listed only once"
-        )));
+    let selected = pool_disks::select(ctx, spec).await?;
+    // The same disks under other names.
+    if let Some(row) = recorded.filter(|_| selected.iter().all(|disk| disk.is_own)) {
+        return Ok(as_recorded(row));
     }
-    let mut view = ctx.read_view().await?;
-    if disks == Disks::AsRecorded
-        && let Some(row) = pool::pool(view.rows(), &spec.name, &spec.node).await?
-        && row.spec.devices.iter().map(|device| &device.path).eq(&paths)
-    {
-        return Ok((row.spec.devices, Some(row.spec.dir)));
-    }
-    let node = &spec.node;
-    if node::node(view.rows(), node).await?.is_none() {
-        return Err(Failure::not_found(Kind::Node, node));
-    }
-    let observed = view.end();
-    let Some(report) = observed.node(node) else {
-        return Err(Failure::conflict(
-            "offline",
-            format!("cannot check the disks of node {node}: the node is not connected"),
-        )
-        .remedy("start its satellite"));
-    };
-    let devices = paths
-        .into_iter()
-        .map(|path| {
-            let Some(disk) = report.disks.iter().find(|disk| disk.path == path) else {
-                let path: String = path.chars().take(200).collect();
-                return Err(
-                    Failure::part_not_found(&format!("disk {path} on node {node}")).remedy(format!(
-                        "list the node's disks with `storctl disk list --node {node}`"
-                    )),
-                );
-            };
-            Ok(Device {
-                path,
-                size: disk.size_bytes,
-                model: disk.model.clone(),
-                serial: disk.serial.clone(),
-                identity: disk.identity.as_ref().map(|identity| DiskIdentity {
-                    wwid: identity.wwid.clone(),
-                    boot_id: identity.boot_id.clone(),
-                    number: identity.number,
-                }),
-                wipe_confirmation: wipe_confirmation(spec, disk)?,
-            })
-        })
-        .collect::<Result<_, Failure>>()?;
-    Ok((devices, None))
-}
-
-/// Returns the confirmation to wipe a disk, or `None` if the disk is blank. Fails if the disk is in use or
-/// the user has not confirmed the wipe.
-fn wipe_confirmation(spec: &PoolSpec, disk: &Disk) -> Result<Option<WipeConfirmation>, Failure> {
-    if disk.in_use.is_empty() {
-        return Ok(None);
-    }
-    let (path, node) = (&disk.path, &spec.node);
-    let reject = |code| Failure::conflict(code, format!("{path} on node {node} {}", disk.in_use));
-    if !disk.wipeable {
-        return Err(reject("disk-in-use").remedy("choose another disk, or stop using this disk first"));
-    }
-    if !spec.wipe {
-        return Err(reject("disk-in-use")
-            .remedy("choose another disk, or use --wipe to permanently erase the data on this disk"));
-    }
-    if disk.fingerprint.is_empty() {
-        return Err(reject("disk-unknown").remedy(format!(
-            "upgrade the satellite on {node}: its version cannot verify a disk's contents before wiping it"
-        )));
-    }
-    if !spec.shown.is_empty() && !spec.shown.contains(&status::disk_version(disk)) {
-        return Err(reject("disk-changed").remedy(format!(
-            "the disk has changed since it was listed: check `storctl disk list --node {node}` and run the \
-             command again"
-        )));
-    }
-    Ok(Some(WipeConfirmation {
-        in_use_reason: disk.in_use.clone(),
-        fingerprint: disk.fingerprint.clone(),
-    }))
+    let devices = selected.into_iter().map(|disk| {
+        let is_given_up = disk.is_own && disks == Disks::Current;
+        if is_given_up { disk.released() } else { disk }.for_new_data(spec)
+    });
+    Ok((devices.collect::<Result<_, _>>()?, None))
 }
 
 #[cfg(test)]

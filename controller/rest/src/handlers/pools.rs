@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Page, PoolChange, PoolDetails, PoolSpec};
+use stor_api::objects::{ExtensionStatus, Page, PoolChange, PoolDetails, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, Node};
@@ -67,6 +67,18 @@ fn to_api(ctx: &Context, row: &Pool, nodes: &[Node], view: &ReadView) -> PoolDet
         let errors = row.errors.errors;
         (details.checksum_errors, details.checksum_repairs) = (errors, row.errors.repairs);
         details.last_checksum_error = row.errors.last.as_ref().map(ToString::to_string);
+        details.id = row.identity.as_ref().map(|identity| identity.id.to_string());
+        let report = view
+            .observations
+            .node(&row.spec.node)
+            .and_then(|node| node.pool(row));
+        details.disks = report.map(|report| report.disks.clone()).unwrap_or_default();
+        details.extension = row.extension.as_ref().map(|extension| {
+            let mut status = ExtensionStatus::default();
+            (status.revision, status.running) = (extension.revision, extension.is_running());
+            status.error = extension.result.clone().and_then(Result::err);
+            status
+        });
     }
     details
 }
@@ -260,7 +272,7 @@ pub(super) async fn delete(
              volume {volume}, which does not belong to the pool"
         );
         return Err(Failure::conflict("in-use", title).remedy(format!(
-            "if it is no longer needed, run `lvremove {}` on {node}, then delete the pool",
+            "if it is no longer needed, run `stor-satellite lvm lvremove {}` on {node}, then delete the pool",
             report.occupant
         )));
     }

@@ -1,7 +1,7 @@
 //! Calls for nodes, pools, controllers, engines and webhooks.
 
 use super::{Call, Method};
-use crate::maintenance::{PoolReplacement, Rebalance, RebalanceSpec};
+use crate::maintenance::{PoolExtension, PoolReplacement, Rebalance, RebalanceSpec};
 use crate::objects::{
     EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeCheck, NodeDetails, NodeSpec, NodeUpdate,
     OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec, Webhook, WebhookDelivery, WebhookSpec,
@@ -71,6 +71,13 @@ pub fn clear_pool_errors(name: &str, node: &str) -> Call<PoolDetails> {
 /// Deletes a pool from one node. With `force`, even if the node has cleanup pending in the pool.
 pub fn delete_pool(name: &str, node: &str, force: bool) -> Call<()> {
     Call::new(Method::DELETE, &["pools", name, "nodes", node]).flag("force", force)
+}
+
+/// Starts to extend a thin pool. Complete when the pool's `extension` is no longer running.
+pub fn extend_pool(name: &str, node: &str, extension: &PoolExtension) -> Call<PoolDetails> {
+    Call::new(Method::POST, &["pools", name, "nodes", node, "extend"])
+        .body(extension)
+        .returning()
 }
 
 /// Replaces the storage of a failed pool. With `force`, even if the old storage holds the last replica of

@@ -5,9 +5,9 @@ use crate::calls::{BackupRef, Method, segment};
 use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
-    Engine, EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, NodeDetails, Orphan, Page,
-    Pool, PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails, Status,
-    StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume,
+    DiskDetails, Engine, EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, NodeDetails,
+    Orphan, Page, Pool, PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails,
+    Status, StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume,
     VolumeDetails, Webhook,
 };
 
@@ -89,6 +89,11 @@ impl Client {
 
     /// Block devices, of one node or all.
     pub async fn disks(&self, filter: &Filter) -> Result<Vec<Disk>, Error> {
+        self.list("/api/v1/disks", filter).await
+    }
+
+    /// Like [`Self::disks`], with their other names and their pools.
+    pub async fn disks_with_details(&self, filter: &Filter) -> Result<Vec<DiskDetails>, Error> {
         self.list("/api/v1/disks", filter).await
     }
 

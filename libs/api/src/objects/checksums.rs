@@ -178,6 +178,15 @@ pub struct PoolDetails {
     /// year, or if the leader has watched the pool for less than an hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_in_seconds: Option<u64>,
+    /// The ID of its storage. Absent until a satellite of release 0.5.0 or later has opened the pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The current paths of the devices that hold it. Absent while the pool is not open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<String>,
+    /// Its running or last extension.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extension: Option<super::ExtensionStatus>,
 }
 
 impl From<Pool> for PoolDetails {
@@ -188,6 +197,9 @@ impl From<Pool> for PoolDetails {
             checksum_repairs: 0,
             last_checksum_error: None,
             full_in_seconds: None,
+            id: None,
+            disks: Vec::new(),
+            extension: None,
         }
     }
 }

@@ -186,7 +186,7 @@ fn service_time_leaves_out_the_wait_for_a_turn() {
     let service_time = |disk: Disk, node_rate| disk.queue.service_time(disk.now, node_rate);
     let busy = [client(256); 4];
     let sound = service_time(Disk::hard_disk(&busy), 0).unwrap();
-    let slow = Disk::run(100 * MS, Duration::ZERO, &busy, Duration::from_secs(60));
+    let slow = Disk::run(100 * MS, Duration::ZERO, &busy, Duration::from_mins(1));
     let slow = service_time(slow, 0).unwrap();
     assert!(sound < 100 * MS && slow > 200 * MS, "{sound:?}, {slow:?}");
 

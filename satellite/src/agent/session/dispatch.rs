@@ -45,6 +45,10 @@ impl Session {
                 self.forward_command(Command::Probe(request, connection.outgoing.clone()))
                     .await
             }
+            Some(FromController::ScanRequest(request)) => {
+                self.forward_command(Command::Scan(request, connection.outgoing.clone()))
+                    .await
+            }
             Some(FromController::ResyncNow(request)) => {
                 self.forward_command(Command::ResyncNow(request)).await
             }

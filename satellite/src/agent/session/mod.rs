@@ -95,6 +95,8 @@ pub enum Command {
     Chunk(proto::ChunkRequest, mpsc::Sender<proto::FromSatellite>),
     /// Probe the replicas of a volume, and send the response to this channel.
     Probe(proto::ProbeRequest, mpsc::Sender<proto::FromSatellite>),
+    /// Scan the node's disks, and send the response to this channel.
+    Scan(proto::ScanRequest, mpsc::Sender<proto::FromSatellite>),
     /// Start the delayed resyncs of a volume.
     ResyncNow(proto::ResyncNow),
     /// Run these backup jobs and no others.

@@ -27,11 +27,13 @@ impl Storage {
             wanted: (!self.desired.recovering).then(|| Arc::clone(&self.expected)),
             remove: Vec::new(),
             test_disk: self.has_failed_replica(name),
+            extension: self.desired.pool_extensions.get(name).cloned(),
         };
         let opener = OpenContext {
             node: self.node.clone(),
             cluster: self.desired.cluster.clone(),
             known_id: None,
+            is_established: false,
             cache: None,
             pools: self.desired.pools.keys().cloned().collect(),
         };
@@ -48,8 +50,22 @@ impl Storage {
         slot.job_started = Instant::now();
         slot.rerun = false;
         let known = self.inventory.pool(name, &slot.spec.path);
+        let established = self
+            .desired
+            .established_pools
+            .get(name)
+            .filter(|_| !slot.removing);
+        // The catalogue's ID is for a node that has lost its state. A restored catalogue may predate a replacement.
+        let listed_id = established
+            .copied()
+            .flatten()
+            .filter(|_| !self.desired.recovering);
         let opener = OpenContext {
-            known_id: known.map(|known| known.id).filter(|id| !id.is_nil()),
+            known_id: known
+                .map(|known| known.id)
+                .filter(|id| !id.is_nil())
+                .or(listed_id),
+            is_established: established.is_some(),
             cache: known.and_then(|known| known.cache.clone()),
             ..opener
         };

@@ -114,15 +114,16 @@ impl Slot {
 
     /// Returns the volumes that the next job checks even if they are steady.
     pub(super) fn next_sweep(&mut self, desired: &Desired) -> Vec<VolumeId> {
-        // LVM reports on a whole volume group, and a thin pool's usage is measured for all its snapshots at once.
-        if matches!(self.spec.kind, Kind::Thin(_)) {
-            return desired.stored_volumes(VolumeId::default()).collect();
-        }
         if self.sweep.0.elapsed() < self.check_interval() {
             return Vec::new();
         }
+        // LVM reports on a whole volume group, and a thin pool's usage is measured for all its snapshots at once.
+        let limit = match self.spec.kind {
+            Kind::File => SWEEP_VOLUMES,
+            Kind::Thin(_) => usize::MAX,
+        };
         let mut volumes = desired.stored_volumes(self.sweep.1);
-        let batch = volumes.by_ref().take(SWEEP_VOLUMES).collect();
+        let batch = volumes.by_ref().take(limit).collect();
         self.sweep = (Instant::now(), volumes.next().unwrap_or_default());
         batch
     }

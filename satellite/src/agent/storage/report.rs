@@ -63,6 +63,14 @@ impl Storage {
                         status.checked = report.orphans.is_some();
                         status.orphans = report.orphans.iter().flatten().map(orphan).collect();
                         status.occupant = report.occupant.clone().unwrap_or_default();
+                        status.id = report.id.to_string();
+                        status.disks.clone_from(&report.footprint.disks);
+                        status.uuids.clone_from(&report.footprint.uuids);
+                        status.drift.clone_from(&report.drift);
+                        if let Some((revision, result)) = &report.extended {
+                            status.extension_revision = *revision;
+                            status.extension_error = result.clone().err().unwrap_or_default();
+                        }
                         // Satellites of one machine see the same boot id.
                         status.filesystem = format!("{}/{:x}", self.boot, report.usage.device);
                         report.snapshots.name().clone_into(&mut status.snapshots);

@@ -9,9 +9,11 @@ use stor_replication::ids::{CacheId, ReplicaId, VolumeId};
 use stor_replication::metadata_format::Superblock;
 use uuid::Uuid;
 
+use super::disk::footprint::Footprint;
 use super::file::Pool;
 use super::file::replica_files::{self, ReplicaFiles, finish_deletions};
 use super::lvm::command::Lvm;
+use super::lvm::growth::Extension;
 use super::lvm::{self, ThinPool};
 use super::marker;
 use super::probe::SnapshotMethod;
@@ -50,6 +52,12 @@ pub trait Backing: fmt::Debug + Send {
     fn usage(&mut self) -> Result<Usage, PoolError>;
     /// The condition, if any, that currently prevents new replicas in the pool.
     fn obstacle(&self, usage: Usage) -> Option<PoolError>;
+    /// Examines the disks under the pool.
+    fn footprint(&self) -> Footprint;
+    /// Describes the changes by hand that would keep the pool from opening as it did, each with its remedy.
+    fn drift(&self) -> Vec<String>;
+    /// Gives the pool more space. It must be opened again afterwards, because its disks may have changed.
+    fn extend(&mut self, extension: &Extension) -> Result<(), PoolError>;
     /// A foreign logical volume, if any, that prevents releasing the pool's disks.
     fn foreign_volume(&self) -> Option<String> {
         None
@@ -141,6 +149,19 @@ impl Backing for Pool {
 
     fn obstacle(&self, usage: Usage) -> Option<PoolError> {
         Pool::obstacle(self, usage)
+    }
+
+    fn footprint(&self) -> Footprint {
+        Pool::footprint(self)
+    }
+
+    fn drift(&self) -> Vec<String> {
+        Pool::drift(self).into_iter().collect()
+    }
+
+    fn extend(&mut self, _: &Extension) -> Result<(), PoolError> {
+        // It has all the space of its file system.
+        Ok(())
     }
 
     fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {

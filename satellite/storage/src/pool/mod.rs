@@ -224,8 +224,10 @@ pub struct OpenContext {
     pub node: String,
     /// The cluster id; empty if it is not known yet.
     pub cluster: String,
-    /// The pool id, if this node has used the pool at this path before.
+    /// The pool id, if this node or the catalogue has recorded one.
     pub known_id: Option<Uuid>,
+    /// The pool has been ready before, so it must be found and never created.
+    pub is_established: bool,
     /// Thin pools only: the write cache record from the last scan.
     pub cache: Option<WriteCache>,
     /// Names of all pools of this node.

@@ -9,6 +9,7 @@
 use std::path::PathBuf;
 
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::range::ByteRange;
 
 use super::backing::Key;
 use super::checked::Table;
@@ -92,6 +93,22 @@ impl ReplicaStore {
                     .with_table(Place::of_staged_replica(self, key), size, checksums)
             })
             .transpose()
+    }
+
+    /// Returns a function that lists the parts of a range in which a staged replica may hold data. The replica must
+    /// not be written any more. In a thin pool, this scans the metadata, which may take minutes.
+    pub fn staged_extents<'a>(
+        &self,
+        key: Key,
+        data: &'a ReplicaData,
+    ) -> impl Fn(ByteRange) -> Vec<ByteRange> + 'a {
+        let mapped = self
+            .mapped_chunks(key, data.size)
+            .and_then(|chunks| chunks.scanned());
+        move |range| match &mapped {
+            Some(mapped) => mapped.ranges(range),
+            None => data.data_extents(range),
+        }
     }
 
     /// Creates or resumes a snapshot replica. A new one starts as a clone of the first usable base. With

@@ -202,12 +202,12 @@ fn terminate(mut child: Child) {
     }
 }
 
-/// Formats a command line for messages, without the `--config` option.
+/// Formats a command line for messages, without the options that every LVM command has.
 pub fn command_line(program: &Path, arguments: &[&str]) -> String {
     let mut text = program.display().to_string();
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        if *argument == "--config" {
+        if matches!(*argument, "--config" | "--devicesfile") {
             rest.next();
             continue;
         }

@@ -25,7 +25,7 @@ statements! {
     POOL_FAILED_SINCE = "SELECT failed_since FROM pools WHERE name = ? AND node = ?";
     SET_POOL_FAILED_SINCE = "UPDATE pools SET failed_since = ? WHERE name = ? AND node = ?";
     REPLACE_POOL = "UPDATE pools SET kind = ?, dir = ?, devices = ?, adopt = ?, revision = ?, ready = 0, \
-        replaced = 1, failed_since = NULL, \
+        replaced = 1, failed_since = NULL, identity = 'null', extension = 'null', \
         errors = json_remove(errors, '$.errors', '$.repairs', '$.last', '$.announced') WHERE name = ? AND node = ?";
     MARK_REPLICAS_LOST = "UPDATE replicas SET lost = 1 WHERE pool = ? AND node = ? AND phase <> 'deleting'";
     LOST_REPLICAS = "SELECT volume, replica, node FROM replicas WHERE lost = 1";

@@ -67,7 +67,8 @@ impl Apply<'_> {
                 PoolKind::LvmThin => format!("it uses thin pool {}", spec.dir),
             }));
         }
-        self.ensure_devices_unused(spec).await?;
+        self.ensure_devices_unused(&spec.name, &spec.node, &spec.devices)
+            .await?;
         self.ensure_not_nested(spec).await
     }
 
@@ -93,16 +94,20 @@ impl Apply<'_> {
     }
 
     /// Rejects a disk that another pool has requested. The second pool would find it in use, or wipe it.
-    async fn ensure_devices_unused(&mut self, spec: &StoredPoolSpec) -> ApplyResult<()> {
-        for other in pool::pools_on(self.conn, &spec.node).await? {
-            if other.name == spec.name {
-                continue;
-            }
-            let shared = |device: &&Device| other.devices.iter().any(|taken| taken.path == device.path);
-            if let Some(device) = spec.devices.iter().find(shared) {
-                return Err(
-                    pool_object(&other.name, &spec.node).exists(format!("it uses disk {}", device.path))
-                );
+    pub(super) async fn ensure_devices_unused(
+        &mut self,
+        name: &str,
+        node: &str,
+        devices: &[Device],
+    ) -> ApplyResult<()> {
+        for other in pool::pools_on(self.conn, node).await? {
+            // The disks of a pool with an identity are recognized by their contents. Their old paths may be others'.
+            let first = other.devices.iter().filter(|_| other.identity.is_none());
+            let extension = other.extension.iter().filter(|extension| extension.is_running());
+            let mut requested = first.chain(extension.flat_map(|extension| &extension.spec.devices));
+            let shared = requested.find(|taken| devices.iter().any(|device| device.path == taken.path));
+            if let Some(device) = shared.filter(|_| other.name != name) {
+                return Err(pool_object(&other.name, node).exists(format!("it uses disk {}", device.path)));
             }
         }
         Ok(())

@@ -3,7 +3,9 @@
 mod capacity;
 mod commands;
 mod errors;
+mod extension;
 mod failure;
+mod identity;
 mod life_cycle;
 
 use sqlx::sqlite::SqliteRow;
@@ -14,16 +16,19 @@ use crate::db::{Loading, Result, json, parsed, query, statements};
 use crate::outcome::{Kind, Object};
 pub use commands::*;
 pub use errors::*;
+pub use extension::*;
 pub use failure::*;
+pub use identity::*;
 
 statements! {
     POOLS = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        p.errors, COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas FROM pools p \
-        LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name ORDER BY p.name, p.node";
+        p.errors, p.identity, p.extension, COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas \
+        FROM pools p LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name ORDER BY p.name, p.node";
     POOL = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        p.errors, COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas FROM pools p \
-        LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name WHERE p.name = ? AND p.node = ?";
-    POOLS_ON = "SELECT name, kind, dir, devices, adopt, ready, replaced, revision FROM pools WHERE node = ? ORDER BY name";
+        p.errors, p.identity, p.extension, COALESCE(t.bytes, 0) AS promised, COALESCE(t.replicas, 0) AS replicas \
+        FROM pools p LEFT JOIN pool_totals t ON t.node = p.node AND t.pool = p.name WHERE p.name = ? AND p.node = ?";
+    POOLS_ON = "SELECT name, kind, dir, devices, adopt, ready, replaced, revision, identity, extension FROM pools \
+        WHERE node = ? ORDER BY name";
     POOLS_UNREADY = "SELECT name, node, revision FROM pools WHERE ready = 0 ORDER BY node, name";
 }
 
@@ -46,6 +51,10 @@ pub struct NodePool {
     pub replaced: bool,
     /// Index of the last entry that changed it.
     pub revision: u64,
+    /// What identifies its storage. `None` until its node has reported that.
+    pub identity: Option<PoolIdentity>,
+    /// Its running or last extension.
+    pub extension: Option<Extension>,
 }
 
 impl FromRow<'_, SqliteRow> for NodePool {
@@ -59,6 +68,8 @@ impl FromRow<'_, SqliteRow> for NodePool {
             ready: row.try_get("ready")?,
             replaced: row.try_get("replaced")?,
             revision: row.try_get("revision")?,
+            identity: json(row, "identity")?,
+            extension: json(row, "extension")?,
         })
     }
 }
@@ -78,6 +89,10 @@ pub struct Pool {
     pub revision: u64,
     /// Its checksum errors.
     pub errors: PoolErrors,
+    /// What identifies its storage. `None` until its node has reported that.
+    pub identity: Option<PoolIdentity>,
+    /// Its running or last extension.
+    pub extension: Option<Extension>,
 }
 
 impl FromRow<'_, SqliteRow> for Pool {
@@ -98,6 +113,8 @@ impl FromRow<'_, SqliteRow> for Pool {
             replicas: row.try_get("replicas")?,
             ready: row.try_get("ready")?,
             revision: row.try_get("revision")?,
+            identity: json(row, "identity")?,
+            extension: json(row, "extension")?,
         })
     }
 }

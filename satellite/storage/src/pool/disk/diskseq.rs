@@ -118,7 +118,7 @@ fn paths(devices: &Path, device: u64) -> Vec<Vec<Drive>> {
         .collect()
 }
 
-fn directory(devices: &Path, device: u64) -> PathBuf {
+pub(super) fn directory(devices: &Path, device: u64) -> PathBuf {
     devices.join(format!(
         "{}:{}",
         rustix::fs::major(device),
@@ -135,7 +135,7 @@ fn sorted(devices: &Path, device: u64, is_drive: fn(&Path) -> bool) -> Vec<Drive
 }
 
 /// Maximum depth of a device stack.
-const MAX_STACK_DEPTH: u32 = 16;
+pub(super) const MAX_STACK_DEPTH: u32 = 16;
 
 fn collect(
     devices: &Path,
@@ -144,10 +144,8 @@ fn collect(
     drives: &mut Vec<Drive>,
 ) {
     let directory = directory(devices, device);
-    let slaves = fs::read_dir(directory.join("slaves")).into_iter().flatten();
-    let lower: Vec<u64> = slaves
+    let lower: Vec<u64> = slaves(&directory)
         .take_while(|_| layer < MAX_STACK_DEPTH && !is_drive(&directory))
-        .filter_map(|entry| parse_device_number(&fs::read_to_string(entry.ok()?.path().join("dev")).ok()?))
         .collect();
     if lower.is_empty() {
         drives.push(Drive {
@@ -158,6 +156,12 @@ fn collect(
     for lower in lower {
         collect(devices, lower, (layer + 1, is_drive), drives);
     }
+}
+
+/// The devices directly below the one with this sysfs directory.
+pub(super) fn slaves(directory: &Path) -> impl Iterator<Item = u64> + use<> {
+    let entries = fs::read_dir(directory.join("slaves")).into_iter().flatten();
+    entries.filter_map(|entry| parse_device_number(&fs::read_to_string(entry.ok()?.path().join("dev")).ok()?))
 }
 
 /// Parses `MAJOR:MINOR`.
@@ -189,7 +193,7 @@ fn read_attribute(devices: &Path, device: u64, attribute: &str) -> Option<String
 }
 
 /// The source block device of the mount that contains `path`.
-fn source(path: &Path) -> Option<u64> {
+pub(in crate::pool) fn source(path: &Path) -> Option<u64> {
     let path = fs::canonicalize(path).ok()?;
     let table = mountinfo::read().ok()?;
     let metadata = fs::metadata(source_in(&table, &path)?).ok()?;

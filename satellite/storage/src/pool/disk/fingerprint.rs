@@ -70,6 +70,11 @@ impl Fingerprint {
         self.0.split(SEPARATOR).next() == Some(BLANK)
     }
 
+    /// Whether all regions contain only zeroes.
+    pub(super) fn is_blank(&self) -> bool {
+        self.0.split(SEPARATOR).all(|digest| digest == BLANK)
+    }
+
     /// Whether nothing was written since `before`, except for the zeroes of an interrupted wipe.
     pub(in crate::pool) fn has_nothing_new(&self, before: &Self) -> bool {
         let (now, then): (Vec<_>, Vec<_>) = (

@@ -5,7 +5,6 @@
 //! every check, including a read of its first bytes.
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -14,18 +13,36 @@ use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
 
-use super::fingerprint::{self, Fingerprint};
+use super::diskseq::MAX_STACK_DEPTH;
+use super::fingerprint::Fingerprint;
 use super::identity::Identity;
+use super::inspect::inspect;
+use crate::pool::lvm::owners::{self, Owner};
 use crate::pool::subprocess::{self, CommandError};
 
 /// Timeout for `lsblk`, which finishes in milliseconds unless a disk hangs.
 pub(in crate::pool) const LSBLK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A block device of the node.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A smaller partition is not offered. Boot loaders and other systems reserve some, and leave them blank.
+const MIN_PARTITION_SIZE: u64 = 129 << 20;
+
+/// A block device of the node: a disk, a partition, or a RAID, multipath or encrypted device.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Disk {
     /// Device path under `/dev`.
     pub path: String,
+    /// Its other names.
+    pub links: Vec<String>,
+    /// The type that `lsblk` gives it, such as `disk`, `part` or `raid1`.
+    pub kind: String,
+    /// For a partition, the path of the device that contains it.
+    pub parent: Option<String>,
+    /// The name that `blkid` gives its signature. Empty if it has none.
+    pub signature: String,
+    /// The UUIDs of its signature and of those of its partitions.
+    pub uuids: Vec<String>,
+    /// The inactive thin pools on it or on its partitions.
+    pub owners: Vec<Owner>,
     /// Size in bytes.
     pub size: u64,
     /// Model as reported by the device.
@@ -36,8 +53,8 @@ pub struct Disk {
     pub identity: Identity,
     /// Whether the disk is rotational.
     pub rotational: bool,
-    /// Whether the disk is read-only.
-    pub read_only: bool,
+    /// Whether it cannot hold a pool even if nothing uses it.
+    pub is_unsuitable: bool,
     /// The reason why the disk cannot be used for a pool; `None` if it is free.
     pub in_use: Option<String>,
     /// Leftover data on a disk that is not in use. It can be wiped after confirmation.
@@ -58,9 +75,26 @@ pub enum Leftover {
 }
 
 /// The `blkid` signature of an LVM physical volume.
-const LVM_SIGNATURE: &str = "LVM2_member";
+pub(in crate::pool) const LVM_SIGNATURE: &str = "LVM2_member";
+/// What udev gives as the signature of one path to a multipath device.
+const MULTIPATH_SIGNATURE: &str = "mpath_member";
+
+impl Leftover {
+    /// The reason and the leftover for a disk with this signature.
+    pub(super) fn of_signature(name: &str) -> (String, Self) {
+        (
+            format!("has a signature ({name})"),
+            Self::Signature(name.to_owned()),
+        )
+    }
+}
 
 impl Disk {
+    /// Marks the disk as neither free nor wipeable.
+    pub(in crate::pool) fn exclude(&mut self, reason: String) {
+        (self.in_use, self.leftover) = (Some(reason), None);
+    }
+
     /// Whether the disk is unused and holds nothing that is recognizable as non-LVM data.
     pub fn may_be_lvm_leftover(&self) -> bool {
         match &self.leftover {
@@ -98,7 +132,19 @@ pub enum DiskError {
 
 /// Scans all disks. Blocks; async code uses [`super::scan_cache`] instead.
 pub fn scan(options: ScanOptions) -> Result<Vec<Disk>, DiskError> {
-    run_scan(&[], options)
+    let mut disks = run_scan(&[], options)?;
+    owners::add(&mut disks);
+    // A wipe of a disk also destroys what its partitions hold.
+    for partition in disks.clone() {
+        if let Some(disk) = disks
+            .iter_mut()
+            .find(|disk| partition.parent.as_ref() == Some(&disk.path))
+        {
+            disk.uuids.extend(partition.uuids);
+            disk.owners.extend(partition.owners);
+        }
+    }
+    Ok(disks)
 }
 
 /// Scans only the disks at `paths`, including loop devices, and omits paths that do not exist. No other
@@ -120,7 +166,16 @@ fn run_scan(paths: &[&str], options: ScanOptions) -> Result<Vec<Disk>, DiskError
     let arguments = [&arguments[..], paths].concat();
     let output = subprocess::run(Path::new("lsblk"), &arguments, LSBLK_TIMEOUT)?;
     let disks = parse_with(&output, options).map_err(DiskError::Parse)?;
-    Ok(disks.into_iter().map(inspect).collect())
+    Ok(without_shadows(disks.into_iter().map(inspect).collect()))
+}
+
+/// Removes the partitions of devices that have a signature of their own. They belong to what is built on the device,
+/// such as a RAID whose members start with its data.
+fn without_shadows(mut disks: Vec<Disk>) -> Vec<Disk> {
+    let signed = disks.iter().filter(|disk| !disk.signature.is_empty());
+    let signed: Vec<_> = signed.map(|disk| Some(disk.path.clone())).collect();
+    disks.retain(|disk| !signed.contains(&disk.parent));
+    disks
 }
 
 #[derive(Deserialize)]
@@ -148,6 +203,8 @@ struct Device {
     #[serde(default)]
     fstype: Value,
     #[serde(default)]
+    uuid: Value,
+    #[serde(default)]
     pttype: Value,
     #[serde(default)]
     mountpoint: Value,
@@ -157,7 +214,7 @@ struct Device {
     children: Vec<Device>,
 }
 
-/// Parses the output of `lsblk --json`. Returns only whole disks of non-zero size.
+/// Parses the output of `lsblk --json`. Omits empty devices, logical volumes, and volumes of Stor.
 pub fn parse(json: &[u8]) -> Result<Vec<Disk>, serde_json::Error> {
     parse_with(json, ScanOptions::default())
 }
@@ -165,43 +222,87 @@ pub fn parse(json: &[u8]) -> Result<Vec<Disk>, serde_json::Error> {
 /// Like [`parse`], with scan options.
 pub fn parse_with(json: &[u8], options: ScanOptions) -> Result<Vec<Disk>, serde_json::Error> {
     let listing: Listing = serde_json::from_slice(json)?;
-    Ok(listing
-        .blockdevices
-        .iter()
-        .filter_map(|device| disk(device, options))
-        .collect())
+    let mut disks = Vec::new();
+    for device in &listing.blockdevices {
+        collect(device, None, (0, options), &mut disks);
+    }
+    Ok(without_shadows(disks))
 }
 
-fn disk(device: &Device, options: ScanOptions) -> Option<Disk> {
-    let kind = text(&device.kind);
-    let size = number(&device.size);
-    let virtual_disk = ["loop", "zram", "ram", "sr", "fd", "nbd", "ublkb"]
+/// Adds a device and those that are built on it.
+fn collect(
+    device: &Device,
+    below: Option<&Disk>,
+    (layer, options): (u32, ScanOptions),
+    disks: &mut Vec<Disk>,
+) {
+    let Some(disk) = disk(device, below, options) else {
+        return;
+    };
+    // A RAID or multipath device is listed under each of its members.
+    if layer >= MAX_STACK_DEPTH || disks.iter().any(|known| known.path == disk.path) {
+        return;
+    }
+    disks.push(disk.clone());
+    let is_held = device.children.iter().any(|child| !child.is_partition());
+    for child in device
+        .children
+        .iter()
+        .filter(|child| !(is_held && child.is_partition()))
+    {
+        collect(child, Some(&disk), (layer + 1, options), disks);
+    }
+}
+
+impl Device {
+    fn is_partition(&self) -> bool {
+        // Older versions give the partitions of a RAID the type `md`.
+        matches!(text(&self.kind).as_str(), "part" | "md")
+    }
+}
+
+fn disk(device: &Device, below: Option<&Disk>, options: ScanOptions) -> Option<Disk> {
+    let (kind, size, path) = (text(&device.kind), number(&device.size), text(&device.path));
+    let is_virtual = ["loop", "zram", "ram", "sr", "fd", "nbd", "ublkb"]
         .iter()
         .any(|kind| is_numbered(&device.name, kind));
-    let wanted = (kind == "disk" && !virtual_disk) || (kind == "loop" && options.loops);
-    if !wanted || size == 0 {
+    let is_wanted = match kind.as_str() {
+        "disk" => !is_virtual,
+        "loop" => options.loops,
+        "part" | "md" | "mpath" | "crypt" | "linear" => true,
+        other => other.starts_with("raid"),
+    };
+    if !is_wanted || size == 0 {
         return None;
     }
-    let path = text(&device.path);
-    let (in_use, leftover) =
-        use_of(device).map_or((None, None), |(reason, leftover)| (Some(reason), leftover));
-    Some(Disk {
+    let mut disk = Disk {
         path: if path.is_empty() {
             format!("/dev/{}", device.name)
         } else {
             path
         },
+        kind,
+        parent: below
+            .filter(|_| device.is_partition())
+            .map(|below| below.path.clone()),
+        signature: text(&device.fstype),
+        uuids: Vec::from_iter(Some(text(&device.uuid)).filter(|uuid| !uuid.is_empty())),
         size,
         model: text(&device.model),
         serial: text(&device.serial),
-        // Filled in from sysfs when the disk is inspected.
-        identity: Identity::default(),
         rotational: flag(&device.rota),
-        read_only: flag(&device.ro),
-        in_use,
-        leftover,
-        fingerprint: None,
-    })
+        // The rest is filled in when the disk is inspected.
+        ..Disk::default()
+    };
+    if let Some(reason) = used_now(device, 0) {
+        disk.exclude(reason);
+    } else if let Some(reason) = unsuitability(device) {
+        disk.exclude(reason.to_owned());
+        disk.is_unsuitable = true;
+    } else {
+        (disk.in_use, disk.leftover) = leftover(device).unzip();
+    }
+    Some(disk)
 }
 
 /// Whether `name` is `kind` followed by a number: matches `zram0`, but not `zramdisk`.
@@ -210,34 +311,30 @@ fn is_numbered(name: &str, kind: &str) -> bool {
         .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// The reason why a disk is not free, and the kind of leftover data if the disk is not in use.
-fn use_of(device: &Device) -> Option<(String, Option<Leftover>)> {
-    if let Some(reason) = used_now(device, 0) {
-        return Some((reason, None));
-    }
+fn unsuitability(device: &Device) -> Option<&'static str> {
     if flag(&device.ro) {
-        return Some(("is read-only".to_owned(), None));
+        Some("is read-only")
+    } else if text(&device.fstype) == MULTIPATH_SIGNATURE {
+        Some("is one path of a multipath device")
+    } else {
+        (device.is_partition() && number(&device.size) < MIN_PARTITION_SIZE).then_some("is too small")
     }
-    match device.children.len() {
-        0 => {}
-        1 => return Some(("has 1 partition".to_owned(), Some(Leftover::Partitions))),
-        more => return Some((format!("has {more} partitions"), Some(Leftover::Partitions))),
-    }
-    let (table, content) = (text(&device.pttype), text(&device.fstype));
-    if !table.is_empty() {
-        return Some((
-            format!("has a partition table ({table})"),
-            Some(Leftover::Partitions),
-        ));
-    }
-    (!content.is_empty()).then(|| {
-        let reason = format!("has a signature ({content})");
-        (reason, Some(Leftover::Signature(content)))
-    })
 }
 
-/// Maximum depth of the device stack on a disk.
-const MAX_STACK_DEPTH: u32 = 16;
+/// The data on a disk that is not in use, with its description.
+fn leftover(device: &Device) -> Option<(String, Leftover)> {
+    let (table, content) = (text(&device.pttype), text(&device.fstype));
+    let partitions = match device.children.len() {
+        // A partition shows the type of the table that it is in.
+        0 if table.is_empty() || device.is_partition() => {
+            return (!content.is_empty()).then(|| Leftover::of_signature(&content));
+        }
+        0 => format!("has a partition table ({table})"),
+        1 => "has 1 partition".to_owned(),
+        more => format!("has {more} partitions"),
+    };
+    Some((partitions, Leftover::Partitions))
+}
 
 /// Describes the current use of a disk or of one of its partitions, if any.
 fn used_now(device: &Device, layer: u32) -> Option<String> {
@@ -249,7 +346,7 @@ fn used_now(device: &Device, layer: u32) -> Option<String> {
     if let Some(mount_point) = mounts(device).first() {
         return Some(format!("is mounted on {mount_point}{suffix}"));
     }
-    let holder = device.children.iter().find(|child| text(&child.kind) != "part");
+    let holder = device.children.iter().find(|child| !child.is_partition());
     if let Some(holder) = holder {
         return Some(format!(
             "is used by {} ({}){suffix}",
@@ -268,36 +365,6 @@ fn mounts(device: &Device) -> Vec<String> {
     }
     mount_points.retain(|mount_point| !mount_point.is_empty());
     mount_points
-}
-
-/// Reads a disk before it is reported as free, because `lsblk` sees no signatures without udev. Also checks
-/// whether the kernel has claimed the disk, because `lsblk` does not show every user.
-fn inspect(mut disk: Disk) -> Disk {
-    let content = read_fingerprint(disk.path.as_ref());
-    if disk.in_use.is_none() || disk.leftover.is_some() {
-        match &content {
-            Ok(None) => (disk.in_use, disk.leftover) = (Some("is used by the kernel".to_owned()), None),
-            Err(error) => (disk.in_use, disk.leftover) = (Some(format!("cannot be read: {error}")), None),
-            Ok(Some(content)) if disk.in_use.is_none() && !content.begins_blank() => {
-                let reason = format!("holds data in its first {} KiB", fingerprint::SAMPLE_SIZE >> 10);
-                (disk.in_use, disk.leftover) = (Some(reason), Some(Leftover::Data));
-            }
-            Ok(Some(_)) => {}
-        }
-    }
-    disk.fingerprint = content.ok().flatten();
-    // Read the identity last, so that a disk that was swapped in during the scan is not mistaken for the
-    // original.
-    disk.identity = Identity::of(disk.path.as_ref());
-    disk
-}
-
-/// The fingerprint of a disk, or `None` if the disk is opened exclusively.
-pub(in crate::pool) fn read_fingerprint(disk: &Path) -> io::Result<Option<Fingerprint>> {
-    if stor_device::blockdev::is_claimed(disk)? {
-        return Ok(None);
-    }
-    Fingerprint::of(disk).map(Some)
 }
 
 fn text(value: &Value) -> String {

@@ -17,6 +17,8 @@ use stor_host::lock;
 use stor_host::mountinfo;
 
 use super::fingerprint::Fingerprint;
+use super::inspect::read_fingerprint;
+use super::links;
 use super::lsblk::{self, Disk, DiskError, LSBLK_TIMEOUT, ScanOptions};
 use crate::pool::serial_executor::SerialExecutor;
 
@@ -67,7 +69,7 @@ impl Machine for LocalMachine {
     }
 
     fn fingerprint(&self, disk: &Disk) -> Option<Fingerprint> {
-        lsblk::read_fingerprint(disk.path.as_ref()).ok().flatten()
+        read_fingerprint(disk.path.as_ref()).ok().flatten()
     }
 
     fn scan(&self) -> Result<Vec<Disk>, DiskError> {
@@ -81,7 +83,12 @@ impl DiskScanCache {
         let disks = self.clone();
         let scan = move || {
             let (executor, limit) = (disks.executor.clone(), LSBLK_TIMEOUT * 2);
-            executor.run(limit, move || disks.refresh(&LocalMachine(options)))
+            executor.run(limit, move || {
+                let mut found = disks.refresh(&LocalMachine(options))?;
+                // No indicator shows a new link.
+                links::add(&mut found);
+                Ok(found)
+            })
         };
         tokio::task::spawn_blocking(scan)
             .await
@@ -137,7 +144,7 @@ impl Scan {
         for disk in &mut self.disks {
             let is_same = |before: &Disk| before.path == disk.path && before.fingerprint == disk.fingerprint;
             if disk.leftover.is_some() && !before.disks.iter().any(is_same) {
-                (disk.in_use, disk.leftover) = (Some("is being written to".to_owned()), None);
+                disk.exclude("is being written to".to_owned());
             }
         }
         self
@@ -146,7 +153,10 @@ impl Scan {
     /// Whether no disk was busy only briefly, for example because another process was scanning it.
     fn is_stable(&self) -> bool {
         let is_briefly_busy = |disk: &Disk| {
-            disk.in_use.is_some() && !disk.read_only && disk.leftover.is_none() && disk.fingerprint.is_some()
+            disk.in_use.is_some()
+                && !disk.is_unsuitable
+                && disk.leftover.is_none()
+                && disk.fingerprint.is_some()
         };
         !self.disks.iter().any(is_briefly_busy)
     }
@@ -210,7 +220,6 @@ fn uses(table: &str, options: ScanOptions) -> impl Iterator<Item = &str> {
 mod tests {
     use std::cell::{Cell, RefCell};
 
-    use super::super::identity::Identity;
     use super::*;
     use crate::pool::disk::lsblk::Leftover;
 
@@ -269,14 +278,11 @@ mod tests {
             Ok(vec![Disk {
                 path: "/dev/sdx".to_owned(),
                 size: 1 << 30,
-                model: String::new(),
-                serial: String::new(),
-                identity: Identity::default(),
-                rotational: false,
-                read_only: self.read_only.get(),
+                is_unsuitable: self.read_only.get(),
                 in_use: self.in_use.borrow().clone().or(reason),
                 leftover,
                 fingerprint: Some(self.current_fingerprint()),
+                ..Disk::default()
             }])
         }
     }

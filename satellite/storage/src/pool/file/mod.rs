@@ -21,7 +21,8 @@ use stor_replication::ids::CacheId;
 use stor_satellite_control::failpoint;
 use uuid::Uuid;
 
-use super::disk::diskseq::Drive;
+use super::disk::diskseq::{self, Drive};
+use super::disk::footprint::Footprint;
 use super::marker::{self, Marker};
 use super::probe::{self, SnapshotMethod};
 use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage, write_cache_id};
@@ -167,6 +168,29 @@ impl Pool {
         })
     }
 
+    /// Examines the disks under the pool.
+    pub fn footprint(&self) -> Footprint {
+        let found = Footprint::below(self.drive.device);
+        if found.disks.is_empty() {
+            // btrfs has its own device number.
+            return diskseq::source(self.path()).map_or(found, Footprint::below);
+        }
+        found
+    }
+
+    /// Describes a change to the marker that would keep the pool from opening again.
+    pub fn drift(&self) -> Option<String> {
+        let found = marker::read(self.path()).ok()??;
+        let Marker { id, node, pool, .. } = &self.marker;
+        (found.id == *id && (&found.node, &found.pool) != (node, pool)).then(|| {
+            let path = self.path().join(marker::MARKER);
+            format!(
+                "{} was changed, so the pool will not open again; set its node to {node} and its pool to {pool}",
+                path.display()
+            )
+        })
+    }
+
     /// Whether the path still refers to the file system that was opened. A different file system may have
     /// been mounted there, or the same one may have been remounted.
     pub fn is_in_place(&self) -> bool {
@@ -207,9 +231,10 @@ fn check_marker(
 ) -> Result<Option<Marker>, PoolError> {
     let path = spec.path.clone();
     let pool = spec.name.clone();
+    let is_new = opener.known_id.is_none() && !opener.is_established;
     match (found, opener.known_id) {
-        (None, None) => Ok(None),
-        (None, Some(_)) => Err(PoolError::MarkerMissing { path, pool }),
+        (None, _) if is_new => Ok(None),
+        (None, _) => Err(PoolError::MarkerMissing { path, pool }),
         (Some(marker), _) if marker.node != opener.node => Err(PoolError::Used {
             path,
             pool: marker.pool,
@@ -218,7 +243,7 @@ fn check_marker(
         (Some(marker), _) if marker.pool != spec.name => {
             // The marker names another pool of this node. It is stale if that pool was deleted and no volumes
             // remain.
-            if opener.pools.contains(&marker.pool) || replica_files::has_volumes(&path)? {
+            if !is_new || opener.pools.contains(&marker.pool) || replica_files::has_volumes(&path)? {
                 return Err(PoolError::Used {
                     path,
                     pool: marker.pool,

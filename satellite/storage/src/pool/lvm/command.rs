@@ -1,8 +1,10 @@
 //! Execution of `lvm` commands. Reports are parsed as JSON, never as tables. The next scan of the volume
 //! group detects anything that an interrupted command left behind, and every change can be repeated.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use super::config::{self, HostConfig};
 use super::crash_recovery::Repair;
 use super::dm_status::{DmStatus, mapped_name};
 use super::exclusive_usage::ExclusiveBytes;
+use super::filter;
 use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
 use super::report::{self, Lv};
 use super::report_cache::ReportCache;
@@ -46,6 +49,8 @@ pub struct Lvm {
     change_timeout: Duration,
     activation_timeout: Duration,
     cache: ReportCache,
+    /// Filter settings that replace the usual ones.
+    filter: Option<String>,
 }
 
 impl Default for Lvm {
@@ -58,6 +63,7 @@ impl Default for Lvm {
             change_timeout: CHANGE_TIMEOUT,
             activation_timeout: ACTIVATION_TIMEOUT,
             cache: ReportCache::default(),
+            filter: None,
         }
     }
 }
@@ -89,23 +95,82 @@ impl Lvm {
         }
     }
 
-    fn config(&self) -> Result<String, CommandError> {
-        let host_config = if let Some(host_config) = HOST_CONFIG.get() {
-            host_config
-        } else {
-            // Fail if this command fails: without the host's filters, it is unknown which disks must not be
-            // touched.
-            let output = run(&self.program, &["lvmconfig"], self.report_timeout)?;
-            HOST_CONFIG.get_or_init(|| HostConfig::read(&String::from_utf8_lossy(&output)))
+    /// Returns an instance that sees only the devices at `paths`.
+    pub(super) fn limited_to(self, paths: &[&str]) -> Self {
+        let filter = Some(filter::only(paths));
+        Self { filter, ..self }
+    }
+
+    pub(super) fn host_config(&self) -> Result<&'static HostConfig, CommandError> {
+        if let Some(host_config) = HOST_CONFIG.get() {
+            return Ok(host_config);
+        }
+        let lvmconfig = |arguments: &[&str]| {
+            run(
+                &self.program,
+                &[&["lvmconfig"], arguments].concat(),
+                self.report_timeout,
+            )
         };
-        Ok(config::text(host_config))
+        // Fail if this command fails: without the host's filters, it is unknown which disks must not be touched.
+        let mut host_config = HostConfig::read(&String::from_utf8_lossy(&lvmconfig(&[])?));
+        host_config.knows_devices_files =
+            match lvmconfig(&["--typeconfig", "default", "devices/use_devicesfile"]) {
+                Err(CommandError::Failed { status, .. }) if status.code().is_some() => false,
+                result => result.map(|_| true)?,
+            };
+        Ok(HOST_CONFIG.get_or_init(|| host_config))
+    }
+
+    /// Returns the options that every command gets.
+    fn options(&self) -> Result<Vec<String>, CommandError> {
+        let host_config = self.host_config()?;
+        let filter = self
+            .filter
+            .clone()
+            .unwrap_or_else(|| filter::setting(host_config));
+        let mut options = vec!["--config".to_owned(), config::text(host_config, &filter)];
+        if host_config.knows_devices_files {
+            // With a devices file, LVM would ignore the filter and miss the pools that the file lacks. Turning it off
+            // in the configuration instead would make LVM 2.03.24 and later rename the host's file.
+            options.extend(["--devicesfile", ""].map(str::to_owned));
+        }
+        Ok(options)
+    }
+
+    /// Prepares an administrator's command, so that it sees the same devices as Stor's own.
+    pub fn interactive(&self, command: &str, arguments: &[OsString]) -> Result<Command, CommandError> {
+        let mut process = Command::new(&self.program);
+        process.arg(command).args(self.options()?).args(arguments);
+        process.env("DM_DISABLE_UDEV", "1");
+        Ok(process)
+    }
+
+    /// Runs `lvmdevices` on the host's devices file, which must exist.
+    pub(super) fn edit_devices_file(&self, option: &str, value: &str) -> Result<(), CommandError> {
+        let host_config = self.host_config()?;
+        let (config, file) = (
+            config::text(host_config, " use_devicesfile=1"),
+            host_config.devices_file_name(),
+        );
+        let arguments = [
+            "lvmdevices",
+            "--config",
+            &config,
+            "--devicesfile",
+            file,
+            "--yes",
+            option,
+            value,
+        ];
+        run(&self.program, &arguments, self.change_timeout).map(drop)
     }
 
     /// Runs a report command with JSON output and sizes in bytes.
     pub fn report(&self, command: &str, arguments: &[&str]) -> Result<serde_json::Value, CommandError> {
         let mut all = vec![command, "--reportformat", "json", "--units", "b", "--nosuffix"];
-        let config = self.config()?;
-        all.extend(["--config", &config]);
+        let options = self.options()?;
+        all.extend(options.iter().map(String::as_str));
         all.extend(arguments);
         let output = run(&self.program, &all, self.report_timeout)?;
         serde_json::from_slice(&output).map_err(|source| CommandError::Unreadable {
@@ -169,11 +234,12 @@ impl Lvm {
         command: &str,
         arguments: &[&str],
     ) -> Result<(), CommandError> {
-        let config = self.config()?;
-        let mut all = vec![command, "--config", &config];
+        let options = self.options()?;
+        let mut all = vec![command];
+        all.extend(options.iter().map(String::as_str));
         // With `--yes`, these commands would overwrite a file system that was created after the disk was
         // checked.
-        if !matches!(command, "pvcreate" | "vgcreate") {
+        if !matches!(command, "pvcreate" | "vgcreate" | "vgextend") {
             all.push("--yes");
         }
         all.extend(arguments);

@@ -15,10 +15,8 @@ use super::destroy::DiskOps;
 use super::health::{check_no_missing_disks, check_pool_disks};
 use super::report::{self, Group, Lv};
 use super::thin_volumes::{STOR_TAG, ThinStore};
-use super::{Device, ThinError, ThinSpec};
-use crate::pool::disk::fingerprint::WipeConfirmation;
-use crate::pool::disk::identity::Identity;
-use crate::pool::disk::lsblk::Disk;
+use super::{Device, ThinError, ThinSpec, layout, new_disks};
+use crate::pool::disk::links::is_same_device;
 use crate::pool::subprocess::CommandError;
 use crate::pool::{OpenContext, PoolSpec};
 
@@ -26,23 +24,6 @@ use crate::pool::{OpenContext, PoolSpec};
 pub(super) const CREATED_TAG: &str = "stor.made";
 /// Tag of a volume group that is being created or destroyed.
 pub(super) const INCOMPLETE_TAG: &str = "stor.making";
-
-/// Ratio of pool size to metadata size: 128 bytes per 64 KiB chunk. A mapping takes about 50 bytes when the
-/// mapping trees are half full. The rest is for snapshots.
-const METADATA_DIVISOR: u64 = 512;
-/// Minimum and maximum size of the pool's metadata. Smaller metadata cannot be repaired in practice, and
-/// larger metadata cannot be addressed.
-const METADATA_SIZE: (u64, u64) = (16 << 20, 15 << 30);
-/// Minimum and maximum size of the LVM metadata area on each disk. LVM stores about 430 bytes per volume,
-/// twice. The default area of 1 MiB is full at about 1,200 volumes, after which no volume can be changed or
-/// removed.
-pub(super) const METADATA_AREA_SIZE: (u64, u64) = (1 << 20, 64 << 20);
-/// Ratio of the size of the smallest disk to the size of the LVM metadata area.
-const METADATA_AREA_DIVISOR: u64 = 128;
-/// The smallest possible chunk size. It equals the block size in which replicas are copied.
-const MIN_CHUNK_SIZE: u64 = 64 << 10;
-/// The number of chunks that metadata of the maximum size can map, with a safety margin.
-const MAX_CHUNKS: u64 = 200 << 20;
 
 /// LVM's exit status for arguments that it does not accept.
 const INVALID_COMMAND_LINE: i32 = 3;
@@ -80,7 +61,7 @@ pub(super) fn create_if_requested(
                 store.change("lvremove", &[&format!("{}/{}", store.group, lv.name)])?;
             }
         }
-        create_pool(store, thin)?;
+        create_pool(store)?;
     }
     Ok(())
 }
@@ -106,9 +87,10 @@ pub fn was_rejected(thin: &ThinSpec, lvm: &Lvm, opener: &OpenContext) -> Result<
 /// Rejects a volume group that is on none of the disks in the spec.
 fn check_group_disks(store: &ThinStore, thin: &ThinSpec) -> Result<(), ThinError> {
     let mut all = report::disks(&store.lvm)?;
-    all.retain(|(_, group)| *group == store.group);
-    let paths: Vec<_> = all.into_iter().map(|(path, _)| path).collect();
-    if thin.devices.iter().any(|device| paths.contains(&device.path)) {
+    all.retain(|disk| disk.group == store.group);
+    let paths: Vec<_> = all.into_iter().map(|disk| disk.path).collect();
+    let is_member = |device: &Device| paths.iter().any(|path| is_same_device(path, &device.path));
+    if thin.devices.iter().any(is_member) {
         return Ok(());
     }
     let (group, disks) = (store.group.clone(), paths.join(", "));
@@ -144,52 +126,15 @@ fn create_group(
     ownership: &[String],
     disks: DiskOps<'_>,
 ) -> Result<(), ThinError> {
-    let paths = || thin.devices.iter().map(|device| device.path.as_str());
-    let all = (disks.scan)(&paths().collect::<Vec<_>>())?;
-    // A physical volume that is in no group holds no data. An earlier attempt may have left it behind.
-    let unassigned: Vec<_> = report::disks(&store.lvm)?
-        .into_iter()
-        .filter(|(_, group)| group.is_empty())
-        .map(|(path, _)| path)
-        .collect();
-    // Check all disks before modifying any.
-    let to_wipe = disks_to_wipe(thin, &all, &unassigned)?;
-    for (disk, reason) in to_wipe {
-        let (path, model, serial) = (&disk.path, &disk.model, &disk.serial);
-        tracing::warn!(disk = path, model, serial, reason, "wiping disk");
-        let is_wiped = (disks.overwrite)(disk).map_err(|source| ThinError::Wipe {
-            path: path.clone(),
-            source,
-        })?;
-        if !is_wiped {
-            let (path, reason) = (path.clone(), "changed after it was checked".to_owned());
-            return Err(ThinError::Disk { path, reason });
-        }
-    }
-    let smallest = thin.devices.iter().map(|device| device.size).min();
-    let area = part(
-        smallest.unwrap_or_default(),
-        METADATA_AREA_DIVISOR,
-        METADATA_AREA_SIZE,
-    );
-    let labelled: Vec<_> = paths()
-        .filter(|path| unassigned.iter().any(|unassigned| unassigned == path))
-        .collect();
-    let size = ["--metadatasize", area.as_str()];
-    if !labelled.is_empty() {
-        // `vgcreate` does not resize the metadata area of an existing physical volume.
-        let arguments: Vec<_> = size.into_iter().chain(labelled).collect();
-        store.change("pvcreate", &arguments)?;
-    }
-    let mut arguments = size.to_vec();
+    let disks = new_disks::prepare(store, &thin.devices, disks)?;
+    let mut arguments = Vec::new();
     for tag in [STOR_TAG, CREATED_TAG, INCOMPLETE_TAG]
         .into_iter()
         .chain(ownership.iter().map(String::as_str))
     {
         arguments.extend(["--addtag", tag]);
     }
-    arguments.push(&store.group);
-    arguments.extend(paths());
+    arguments.extend(disks.iter().map(String::as_str));
     // The satellite activates its volumes itself. At boot, other programs could claim them first.
     let without_autoactivation = [&["--setautoactivation", "n"], arguments.as_slice()].concat();
     match store.change("vgcreate", &without_autoactivation) {
@@ -201,77 +146,18 @@ fn create_group(
     }
 }
 
-/// The disks that must be wiped, each with a description of its contents. Fails if any disk cannot be used. A
-/// wipe confirmation applies to one disk, and only to the contents it had at the time.
-fn disks_to_wipe<'a>(
-    thin: &ThinSpec,
-    all: &'a [Disk],
-    unassigned: &[String],
-) -> Result<Vec<(&'a Disk, String)>, ThinError> {
-    let mut to_wipe = Vec::new();
-    for device in &thin.devices {
-        let found = check(device, all)?;
-        let Some(reason) = &found.in_use else { continue };
-        if unassigned.contains(&device.path) && found.may_be_lvm_leftover() {
-            continue;
-        }
-        let (path, reason) = (device.path.clone(), reason.clone());
-        if found.leftover.is_none() {
-            return Err(ThinError::Disk { path, reason });
-        }
-        let chosen = device.identity.as_ref();
-        if found.serial.is_empty() && chosen.is_some_and(|chosen| chosen.is_unverifiable(&found.identity)) {
-            return Err(ThinError::UnverifiableDisk { path, reason });
-        }
-        let confirmation = device.wipe_confirmation.as_ref();
-        let is_confirmed = |confirmation: &WipeConfirmation| {
-            let now = found.fingerprint.as_ref();
-            now.is_some_and(|now| now.has_nothing_new(&confirmation.fingerprint))
-        };
-        if !confirmation.is_some_and(is_confirmed) {
-            let shown = confirmation.map(|confirmation| confirmation.description.clone());
-            return Err(ThinError::WipeNotConfirmed { path, reason, shown });
-        }
-        to_wipe.push((found, reason));
-    }
-    Ok(to_wipe)
-}
-
-/// Finds the disk at the device's path and verifies that it is still the selected disk.
-fn check<'a>(device: &Device, disks: &'a [Disk]) -> Result<&'a Disk, ThinError> {
-    let path = device.path.clone();
-    let Some(found) = disks.iter().find(|disk| disk.path == path) else {
-        let reason = "was not found".to_owned();
-        return Err(ThinError::Disk { path, reason });
-    };
-    let chosen = device.identity.as_ref();
-    let same = found.size == device.size
-        && found.model == device.model
-        && found.serial == device.serial
-        && chosen.is_none_or(|chosen| chosen.may_be(&found.identity));
-    if same {
-        return Ok(found);
-    }
-    let describe = |size: u64, model: &str, serial: &str, identity: Option<&Identity>| {
-        let identity = identity.map(Identity::to_string).unwrap_or_default();
-        format!("{size} bytes, model {model:?}, serial {serial:?}{identity}")
-    };
-    Err(ThinError::OtherDisk {
-        path,
-        found: describe(found.size, &found.model, &found.serial, Some(&found.identity)),
-        expected: describe(device.size, &device.model, &device.serial, chosen),
-    })
-}
-
-fn create_pool(store: &ThinStore, thin: &ThinSpec) -> Result<(), ThinError> {
-    let size: u64 = thin.devices.iter().map(|device| device.size).sum();
-    let chunk = format!("{}b", chunk_size(size));
-    let metadata = part(size, METADATA_DIVISOR, METADATA_SIZE);
+fn create_pool(store: &ThinStore) -> Result<(), ThinError> {
+    let group = report::group(&store.lvm, &store.group)?.ok_or_else(|| store.missing())?;
+    let metadata = group.metadata_for(group.size);
+    // LVM adds a spare of the metadata's size. If nothing is left for the data, its error says what is missing.
+    let data = group.room_for_data(group.free.saturating_sub(2 * metadata), metadata);
+    let [data, metadata, chunk] =
+        [data.max(group.extent), metadata, layout::chunk_size(group.size)].map(|bytes| format!("{bytes}b"));
     let arguments = [
         "--type",
         "thin-pool",
-        "--extents",
-        "100%FREE",
+        "--size",
+        &data,
         "--poolmetadatasize",
         &metadata,
         "--chunksize",
@@ -287,22 +173,6 @@ fn create_pool(store: &ThinStore, thin: &ThinSpec) -> Result<(), ThinError> {
         &store.group,
     ];
     Ok(store.change("lvcreate", &arguments)?)
-}
-
-/// Formats `size / divisor`, clamped to the limits, as an LVM size in whole MiB. LVM rejects a size that is
-/// not a whole number of sectors.
-fn part(size: u64, part: u64, (min, max): (u64, u64)) -> String {
-    let bytes = (size / part).clamp(min, max);
-    format!("{}m", bytes >> 20)
-}
-
-/// The smallest chunk size with which the metadata can address a pool of `size` bytes.
-fn chunk_size(size: u64) -> u64 {
-    let mut chunk = MIN_CHUNK_SIZE;
-    while size / chunk > MAX_CHUNKS {
-        chunk *= 2;
-    }
-    chunk
 }
 
 /// Validates, activates and claims an existing thin pool. Returns the pool id.
@@ -347,6 +217,9 @@ pub(super) fn claim(
         }
         other => other?,
     };
+    if id.is_none() && opener.is_established {
+        return Err(ThinError::GroupMissing { group, pool });
+    }
     let ours = id.is_some() || owner_tags(spec, opener).iter().all(|tag| found.has(tag));
     if !ours && !thin.adopt {
         return Err(ThinError::Foreign { group });
@@ -356,7 +229,13 @@ pub(super) fn claim(
         // By default, a full pool queues writes for a minute, which looks like a hang.
         store.change("lvchange", &["--errorwhenfull", "y", &full_name])?;
     }
-    store.activate(&[lv])?;
+    store.activate(&[lv]).map_err(|error| match error {
+        ThinError::Command(source @ CommandError::Failed { .. }) => ThinError::Activation {
+            pool: full_name,
+            source,
+        },
+        other => other,
+    })?;
     let id = match id {
         Some(id) => id,
         None => tag_pool(store, spec, opener)?,
@@ -447,17 +326,4 @@ fn tag_pool(store: &ThinStore, spec: &PoolSpec, opener: &OpenContext) -> Result<
     arguments.push(&full_name);
     store.change("lvchange", &arguments)?;
     Ok(id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunk_size_grows_with_pool_size() {
-        assert_eq!(chunk_size(1 << 30), MIN_CHUNK_SIZE);
-        assert_eq!(chunk_size(12 << 40), MIN_CHUNK_SIZE);
-        assert_eq!(chunk_size(20 << 40), 2 * MIN_CHUNK_SIZE);
-        assert!(chunk_size(u64::MAX) >= MIN_CHUNK_SIZE);
-    }
 }

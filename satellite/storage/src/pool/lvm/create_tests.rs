@@ -217,7 +217,10 @@ fn group_with_foreign_volume_is_not_destroyed() {
     let rejection = destroy::release_pool(&store, &|_| Ok(()))
         .unwrap_err()
         .to_string();
-    assert!(rejection.contains("`lvremove stor-sp01/theirs`"), "{rejection}");
+    assert!(
+        rejection.contains("`stor-satellite lvm lvremove stor-sp01/theirs`"),
+        "{rejection}"
+    );
     assert_eq!(machine.state(), before);
 
     // A second pool in the group is released without the group. The first pool can be destroyed afterwards.

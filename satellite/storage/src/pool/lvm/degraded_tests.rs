@@ -16,6 +16,8 @@ fn opened(store: ThinStore) -> ThinPool {
         view: View::default(),
         lvm_error: None,
         drives: Vec::new(),
+        tags: Vec::new(),
+        automatic: growth::Automatic::default(),
     }
 }
 
@@ -90,7 +92,7 @@ fn duplicate_group_name_keeps_pool_served_and_suggests_rename() {
     pool.store.invalidate();
     pool.query_lvm().unwrap();
     assert!(pool.has_replica(replica()));
-    let remedy = "`vgrename other NEWNAME` (of node s2)";
+    let remedy = "`stor-satellite lvm vgrename other NEWNAME` (of node s2)";
     let message = pool.obstacle(Usage::default()).unwrap().to_string();
     assert!(message.contains(remedy), "{message}");
     let claim = |pool: &ThinPool| create::claim(&pool.store, &thin(), &spec(&thin()), &opener());
@@ -121,7 +123,7 @@ fn pool_is_served_when_unrelated_disks_are_missing() {
     };
     let message = pool.obstacle(usage).unwrap().to_string();
     assert!(
-        message.contains("(`lvs -a -o+devices stor-sp01`), then run `vgreduce --removemissing stor-sp01`"),
+        message.contains("`stor-satellite lvm vgreduce --removemissing stor-sp01`"),
         "{message}"
     );
 }

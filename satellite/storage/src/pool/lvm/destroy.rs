@@ -13,13 +13,15 @@ use std::path::Path;
 
 use uuid::Uuid;
 
-use super::create::{CREATED_TAG, INCOMPLETE_TAG, METADATA_AREA_SIZE, is_hidden, is_pool, owner_tags};
+use super::create::{CREATED_TAG, INCOMPLETE_TAG, is_hidden, is_pool, owner_tags};
 use super::health::check_no_missing_disks;
+use super::layout::METADATA_AREA_SIZE;
 use super::report::{self, Group, Lv};
 use super::thin_volumes::{STOR_TAG, ThinStore};
 use super::{ThinError, ThinSpec};
 use crate::pool::disk::fingerprint::Fingerprint;
 use crate::pool::disk::identity::Identity;
+use crate::pool::disk::links::is_same_device;
 use crate::pool::disk::lsblk::{self, Disk, DiskError};
 use crate::pool::{OpenContext, PoolSpec};
 
@@ -151,9 +153,9 @@ pub(super) fn release_remains(
         let path = &device.path;
         let group = in_lvm
             .iter()
-            .find(|(disk, _)| disk == path)
-            .map(|(_, group)| group);
-        let found = all.iter().find(|disk| disk.path == *path);
+            .find(|disk| is_same_device(&disk.path, path))
+            .map(|disk| &disk.group);
+        let found = all.iter().find(|disk| is_same_device(&disk.path, path));
         // The metadata text remains until it is overwritten, even if the disk has been reused.
         if group.is_some_and(|group| !group.is_empty()) || !found.is_some_and(Disk::may_be_lvm_leftover) {
             let reason = found.and_then(|disk| disk.in_use.as_deref());
@@ -231,11 +233,8 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
 }
 
 fn remove_group(store: &ThinStore, group: &Group, has_pool: bool, wipe: Wipe<'_>) -> Result<(), ThinError> {
-    let disks: Vec<_> = report::disks(&store.lvm)?
-        .into_iter()
-        .filter(|(_, of)| *of == group.name)
-        .map(|(path, _)| path)
-        .collect();
+    let mut disks = report::disks(&store.lvm)?;
+    disks.retain(|disk| disk.group == group.name);
     if !group.has(INCOMPLETE_TAG) {
         store.change("vgchange", &["--addtag", INCOMPLETE_TAG, &group.name])?;
     }
@@ -243,13 +242,13 @@ fn remove_group(store: &ThinStore, group: &Group, has_pool: bool, wipe: Wipe<'_>
         store.change("lvremove", &[&format!("{}/{}", store.group, store.pool)])?;
     }
     store.change("vgremove", &[&group.name])?;
-    let mut arguments: Vec<&str> = Vec::new();
-    arguments.extend(disks.iter().map(String::as_str));
+    store.unregister_disks(&disks);
+    let arguments: Vec<&str> = disks.iter().map(|disk| disk.path.as_str()).collect();
     // If this step is skipped, only the label of a physical volume without a group remains, which counts as
     // an unused disk.
     store.change("pvremove", &arguments)?;
     // The label is removed, but the volume metadata is still readable on the disk.
-    for path in disks {
+    for path in disks.into_iter().map(|disk| disk.path) {
         wipe(path.as_ref()).map_err(|source| ThinError::Wipe { path, source })?;
     }
     Ok(())

@@ -66,7 +66,7 @@ pub enum ThinError {
     },
     /// Disks of the volume group are missing.
     #[error(
-        "volume group {group} is missing {count} of its disks; reconnect them (see `vgs {group}` and `pvs`)"
+        "volume group {group} is missing {count} of its disks; reconnect them (see `stor-satellite lvm vgs {group}` and `stor-satellite lvm pvs`)"
     )]
     MissingDisks {
         /// The volume group.
@@ -78,8 +78,8 @@ pub enum ThinError {
     #[error(
         "volume group {group} is missing {count} of its disks; the thin pool {group}/{pool} does not use \
          them and is still served, but LVM cannot create volumes until the disks are reconnected or \
-         removed; to remove them, first remove or repair the volumes that were on them (`lvs -a -o+devices \
-         {group}`), then run `vgreduce --removemissing {group}`"
+         removed; to remove them, first remove or repair the volumes that were on them (`stor-satellite lvm lvs -a -o+devices \
+         {group}`), then run `stor-satellite lvm vgreduce --removemissing {group}`"
     )]
     UnrelatedDisksMissing {
         /// The volume group.
@@ -150,7 +150,7 @@ pub enum ThinError {
     },
     /// The logical volume does not exist or is not a thin pool.
     #[error(
-        "cannot use {group}/{pool} as a thin pool: it is {found}; create a thin pool (`lvcreate --type \
+        "cannot use {group}/{pool} as a thin pool: it is {found}; create a thin pool (`stor-satellite lvm lvcreate --type \
          thin-pool`) or specify another one"
     )]
     NotThin {
@@ -163,7 +163,7 @@ pub enum ThinError {
     },
     /// The pool does not zero new chunks. Replicas would diverge and expose data of other volumes.
     #[error(
-        "{group}/{pool} does not zero new chunks; enable zeroing with `lvchange --zero y {group}/{pool}`"
+        "{group}/{pool} does not zero new chunks; enable zeroing with `stor-satellite lvm lvchange --zero y {group}/{pool}`"
     )]
     NotZeroing {
         /// The volume group.
@@ -182,8 +182,8 @@ pub enum ThinError {
     /// A disk holds data, and the user has not confirmed wiping that data.
     #[error(
         "{path} {reason}, and wiping it was not confirmed{}; the disk was not modified; inspect it (`storctl \
-         disk list`), then delete the pool (`storctl pool delete NAME --node NODE`) and create it again, \
-         with --wipe if the data can be destroyed",
+         disk list`) and repeat the command, with --wipe if the data can be destroyed; delete a pool that was \
+         never ready first (`storctl pool delete NAME --node NODE`)",
         shown.as_ref().map_or_else(String::new, |shown| format!(": its contents changed after the confirmation (previous status: {shown})"))
     )]
     WipeNotConfirmed {
@@ -197,8 +197,8 @@ pub enum ThinError {
     /// A different disk is now at the selected path.
     #[error(
         "{path} is not the selected disk: found {found}; expected {expected}; the disk was not modified; \
-         to select disks again, delete the pool (`storctl pool delete NAME --node NODE`) and create it \
-         again"
+         repeat the command to select disks again; delete a pool that was never ready first (`storctl pool \
+         delete NAME --node NODE`)"
     )]
     OtherDisk {
         /// The disk's path.
@@ -211,8 +211,8 @@ pub enum ThinError {
     /// The disk at the selected path may have been replaced.
     #[error(
         "{path} {reason}, and its identity cannot be verified: it has no serial number, and the machine has \
-         rebooted since it was selected; the disk was not modified; inspect it, then delete the pool \
-         (`storctl pool delete NAME --node NODE`) and create it again"
+         rebooted since it was selected; the disk was not modified; inspect it and repeat the command; \
+         delete a pool that was never ready first (`storctl pool delete NAME --node NODE`)"
     )]
     UnverifiableDisk {
         /// The disk's path.
@@ -231,8 +231,8 @@ pub enum ThinError {
     /// The thin pool has failed, is read-only or needs a metadata check.
     #[error(
         "the thin pool {group}/{pool} is {state} and does not accept writes; stop the satellite, run \
-         `lvchange -an --select pool_lv={pool} {group}`, `lvchange -an {group}/{pool}`, and start the \
-         satellite, so that LVM checks the pool's metadata; only if that check fails, run `lvconvert \
+         `stor-satellite lvm lvchange -an --select pool_lv={pool} {group}`, `stor-satellite lvm lvchange -an {group}/{pool}`, and start the \
+         satellite, so that LVM checks the pool's metadata; only if that check fails, run `stor-satellite lvm lvconvert \
          --repair {group}/{pool}` (see lvmthin(7))"
     )]
     Broken {
@@ -242,6 +242,27 @@ pub enum ThinError {
         pool: String,
         /// The state that the kernel reports.
         state: String,
+    },
+    /// LVM has failed to activate the thin pool.
+    #[error(
+        "cannot activate the thin pool {pool}: {source}; if the check of its metadata has failed, run \
+         `stor-satellite lvm lvconvert --repair {pool}`"
+    )]
+    Activation {
+        /// The thin pool, as `VG/POOL`.
+        pool: String,
+        /// The error of LVM.
+        source: CommandError,
+    },
+    /// The volume group has too little free space for an extension.
+    #[error("volume group {group} has {free} bytes free, but {wanted} are needed; add a disk with --device")]
+    GroupTooSmall {
+        /// The volume group.
+        group: String,
+        /// The bytes that the extension needs.
+        wanted: u64,
+        /// The free bytes.
+        free: u64,
     },
     /// The kernel has no device for the thin pool.
     #[error("the thin pool {group}/{pool} is not active and cannot be activated")]
@@ -253,9 +274,8 @@ pub enum ThinError {
     },
     /// The thin pool's metadata is full or nearly full.
     #[error(
-        "the metadata of the thin pool {group}/{pool} is {percent} % full ({}); if the volume group has no \
-         free space (a group created by Stor has none), run `vgextend --metadatasize 64m {group} DISK`; \
-         then extend the metadata with `lvextend --poolmetadatasize +SIZE {group}/{pool}`",
+        "the metadata of the thin pool {group}/{pool} is {percent} % full ({}); extend it with `storctl \
+         pool extend`",
         if *read_only { "the pool is read-only until the metadata is extended".to_owned() } else { format!("no new replicas or snapshots at {METADATA_FULL_PERCENT} % or more") }
     )]
     MetadataFull {
@@ -270,8 +290,8 @@ pub enum ThinError {
     },
     /// The thin pool is out of data space.
     #[error(
-        "the thin pool {group}/{pool} is full ({free} bytes free); add a disk (`vgextend --metadatasize 64m {group} DISK`, \
-             `lvextend -l +100%FREE {group}/{pool}`) or free some space"
+        "the thin pool {group}/{pool} is full ({free} bytes free); extend it with `storctl pool extend`, \
+         or free some space"
     )]
     Full {
         /// The volume group.
@@ -284,7 +304,7 @@ pub enum ThinError {
     /// The thin pool cannot be released because it still contains Stor's volumes.
     #[error(
         "the thin pool {group}/{pool} still contains orphaned data: {volume}{}; nothing was removed; if \
-         the data is not needed, remove it (`lvs {group}`, `lvremove {group}/{volume}`), and the pool is \
+         the data is not needed, remove it (`stor-satellite lvm lvs {group}`, `stor-satellite lvm lvremove {group}/{volume}`), and the pool is \
          then released automatically",
         if *more > 0 { format!(" and {more} more Stor volumes") } else { String::new() }
     )]
@@ -301,7 +321,7 @@ pub enum ThinError {
     /// The pool's disks cannot be released because the volume group contains a foreign volume.
     #[error(
         "volume group {group} was created from this pool's disks, but also contains {volume}, which does \
-         not belong to the pool; nothing was removed; if that volume is not needed, remove it (`lvremove \
+         not belong to the pool; nothing was removed; if that volume is not needed, remove it (`stor-satellite lvm lvremove \
          {group}/{volume}`), and the pool is then released automatically"
     )]
     InOtherUse {
@@ -313,7 +333,7 @@ pub enum ThinError {
     /// The pool cannot be opened and may still contain data.
     #[error(
         "nothing was removed; if the pool cannot be repaired and the data in its volume group is not \
-         needed, run `vgreduce --removemissing --force {group}` and `vgremove {group}`, and the pool is \
+         needed, run `stor-satellite lvm vgreduce --removemissing --force {group}` and `stor-satellite lvm vgremove {group}`, and the pool is \
          then released automatically"
     )]
     Unopened {

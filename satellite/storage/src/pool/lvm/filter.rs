@@ -37,6 +37,18 @@ pub(super) fn setting(host_config: &HostConfig) -> String {
     compose(&patterns(blocks, &found), &links, host_config)
 }
 
+/// The filter settings that accept only the devices at `paths`, whatever the host's filters say.
+pub(super) fn only(paths: &[&str]) -> String {
+    let names = paths.iter().filter_map(|path| path.strip_prefix("/dev/"));
+    let accepted: Vec<_> = names
+        .map(|name| format!("\"a|{}|\",", exact_pattern(name)))
+        .collect();
+    format!(
+        " global_filter=[{}\"r|.*|\"] filter=[\"a|.*|\"]",
+        accepted.concat()
+    )
+}
+
 /// Combines Stor's reject patterns with the host's filters.
 ///
 /// A device has several names, and a filter accepts the device if it accepts any of them. An accept pattern

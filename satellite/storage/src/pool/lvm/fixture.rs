@@ -18,7 +18,6 @@ use tempfile::TempDir;
 use super::*;
 use crate::pool::Kind;
 use crate::pool::disk::fingerprint::Fingerprint;
-use crate::pool::disk::identity::Identity;
 use crate::pool::disk::lsblk::{Disk, Leftover};
 
 /// A machine with the fake `lvm`.
@@ -198,12 +197,10 @@ pub(super) fn disk(in_use: Option<&str>, leftover: Option<Leftover>) -> Disk {
         size: 1 << 40,
         model: "M".to_owned(),
         serial: "S1".to_owned(),
-        identity: Identity::default(),
-        rotational: false,
-        read_only: false,
         in_use: in_use.map(str::to_owned),
         leftover,
         fingerprint: Some(test_fingerprint()),
+        ..Disk::default()
     }
 }
 

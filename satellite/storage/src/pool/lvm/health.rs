@@ -87,10 +87,10 @@ mod tests {
             group: "vg".to_owned(),
             pool: "thin".to_owned(),
         };
-        let check = "`lvchange -an --select pool_lv=thin vg`, `lvchange -an vg/thin`";
+        let check = "lvchange -an --select pool_lv=thin vg`, `stor-satellite lvm lvchange -an vg/thin`";
         for (mode, used, needs_check, wanted) in [
             ("rw", 99, false, None),
-            ("ro", 100, false, Some("`lvextend --poolmetadatasize")),
+            ("ro", 100, false, Some("`storctl pool extend`")),
             ("ro", 100, true, Some(check)),
             ("ro", 50, false, Some(check)),
             ("Fail", 0, false, Some(check)),

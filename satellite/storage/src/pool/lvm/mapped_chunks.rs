@@ -59,20 +59,29 @@ impl MappedChunks {
         0
     }
 
+    /// Runs the scan on this thread, which may take minutes, and returns the mapped chunks if it succeeds.
+    fn run(store: &ThinStore, name: &str, size: u64) -> Option<ChangeBitmap> {
+        let scanned = store.changed_chunks(name, None, size).inspect_err(|error| {
+            tracing::info!(volume = name, %error, "cannot list the mapped chunks of a thin volume; its holes are read");
+        });
+        scanned.ok()
+    }
+
+    /// Scans the pool's metadata and waits for that.
+    pub(crate) fn scanned(&self) -> Option<ChangeBitmap> {
+        Self::run(&self.store, &self.name, self.size)
+    }
+
     fn start(&self) -> Scan {
         let (store, name, size) = (self.store.clone(), self.name.clone(), self.size);
         let scan = Arc::clone(&self.scan);
         let retry = || Scan::Due(Instant::now() + RETRY_DELAY);
-        let thread = std::thread::Builder::new().name("thin-scan".to_owned()).spawn(move || {
-            let result = match store.changed_chunks(&name, None, size) {
-                Ok(mapped) => Scan::Done(mapped),
-                Err(error) => {
-                    tracing::info!(volume = name, %error, "cannot list the mapped chunks of a thin volume; its holes are read");
-                    retry()
-                }
-            };
-            *lock(&scan) = result;
-        });
+        let thread = std::thread::Builder::new()
+            .name("thin-scan".to_owned())
+            .spawn(move || {
+                let result = Self::run(&store, &name, size).map_or_else(retry, Scan::Done);
+                *lock(&scan) = result;
+            });
         thread.map_or_else(|_| retry(), |_| Scan::Running)
     }
 

@@ -19,16 +19,24 @@ mod create_tests;
 #[cfg(test)]
 mod degraded_tests;
 mod destroy;
+mod devices_file;
 pub mod dm_status;
+mod drift;
 mod error;
 pub mod exclusive_usage;
 mod filter;
 #[cfg(test)]
 pub(crate) mod fixture;
+pub mod growth;
+#[cfg(test)]
+mod growth_tests;
 mod health;
 pub mod holes;
+mod layout;
 pub mod mapped_chunks;
 mod metadata_snapshot;
+mod new_disks;
+pub mod owners;
 mod placeholder;
 mod preparation;
 pub(super) mod replica;
@@ -56,6 +64,7 @@ use self::report::Lv;
 use super::backing::{Backing, Key};
 use super::disk::diskseq::{self, Drive};
 use super::disk::fingerprint::WipeConfirmation;
+use super::disk::footprint::Footprint;
 use super::disk::identity::Identity;
 use super::probe::SnapshotMethod;
 use super::store::ReplicaStore;
@@ -65,6 +74,7 @@ use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage};
 use command::Lvm;
 pub use create::was_rejected;
 use dm_status::{DmStatus, ThinPoolStatus};
+use growth::Extension;
 use thin_volumes::{Pair, Part, ThinStore, parse_replica_name};
 
 /// Metadata usage in percent at which a pool stops accepting new volumes. When the metadata is full, the pool
@@ -148,6 +158,9 @@ pub struct ThinPool {
     /// The error of the last LVM query, if it failed. `view` then holds the previous report.
     lvm_error: Option<Arc<CommandError>>,
     drives: Vec<Drive>,
+    /// The tags of the thin pool when it was opened.
+    tags: Vec<String>,
+    automatic: growth::Automatic,
 }
 
 impl ThinPool {
@@ -170,15 +183,26 @@ impl ThinPool {
             view: View::default(),
             lvm_error: None,
             drives: Vec::new(),
+            tags: Vec::new(),
+            automatic: growth::Automatic::default(),
         };
         pool.store.invalidate();
         pool.refresh()?;
         pool.drives = pool.drives_now();
+        pool.tags.clone_from(&pool.view.pool.tags);
+        if destroy::was_created_for(&pool.view.pool.group, &pool.view.pool)
+            && let Err(error) = pool.store.register_disks(|_| true)
+        {
+            tracing::warn!(pool = pool.name, %error, "cannot add the pool's disks to LVM's devices file");
+        }
         Ok(pool)
     }
 
     /// Refreshes the view from LVM and the kernel.
     fn refresh(&mut self) -> Result<(), ThinError> {
+        if self.store.kernel_zeroes() == Some(!self.view.pool.zeroes) {
+            self.store.invalidate();
+        }
         self.query_lvm()?;
         // Query the kernel last, because LVM may have been slow.
         (self.view.mapped, self.view.status) = self.store.mapped()?;
@@ -285,6 +309,14 @@ impl Backing for ThinPool {
 
     fn usage(&mut self) -> Result<Usage, PoolError> {
         self.refresh()?;
+        let is_current = self.lvm_error.is_none() && self.check_id().is_ok();
+        if is_current
+            && self
+                .automatic
+                .step(&self.store, &self.view.pool, &self.view.status)
+        {
+            self.refresh()?;
+        }
         let (used, all) = self.view.status.data;
         let capacity = self.view.pool.size;
         let chunk = capacity.checked_div(all).unwrap_or(0);
@@ -298,6 +330,22 @@ impl Backing for ThinPool {
             metadata_capacity: self.view.pool.metadata_size,
             metadata_used: meta_used.saturating_mul(page),
         })
+    }
+
+    fn footprint(&self) -> Footprint {
+        self.device().map(Footprint::below).unwrap_or_default()
+    }
+
+    fn drift(&self) -> Vec<String> {
+        self.store.drift(&self.view.pool, &self.view.status, &self.tags)
+    }
+
+    fn extend(&mut self, extension: &Extension) -> Result<(), PoolError> {
+        self.store.invalidate();
+        self.refresh()?;
+        self.check_id()?;
+        let disks = destroy::DiskOps::real();
+        Ok(self.store.extend_pool(extension, &self.view.status, disks)?)
     }
 
     fn foreign_volume(&self) -> Option<String> {

@@ -6,9 +6,9 @@ use super::command::Lvm;
 use crate::pool::subprocess::CommandError;
 
 /// The report fields requested for logical volumes.
-const FIELDS: &str = "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,lv_name,lv_uuid,lv_tags,lv_size,segtype,pool_lv,\
-    lv_active,lv_kernel_major,lv_kernel_minor,lv_metadata_size,chunk_size,zero,lv_when_full,\
-    lv_health_status,thin_id,transaction_id";
+const FIELDS: &str = "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,vg_size,vg_free,vg_extent_size,\
+    lv_name,lv_uuid,lv_tags,lv_size,segtype,pool_lv,lv_active,lv_kernel_major,lv_kernel_minor,lv_metadata_size,chunk_size,\
+    zero,lv_when_full,lv_health_status,thin_id,transaction_id";
 
 /// A logical volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -57,6 +57,25 @@ pub struct Group {
     pub tags: Vec<String>,
     /// The number of missing disks.
     pub missing: u64,
+    /// Its size in bytes.
+    pub size: u64,
+    /// The bytes that no volume has.
+    pub free: u64,
+    /// The unit of allocation, in bytes.
+    pub extent: u64,
+}
+
+/// A physical volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Pv {
+    /// One of its device paths.
+    pub path: String,
+    /// The UUID assigned by LVM.
+    pub uuid: String,
+    /// The name of its group. Empty if it is in none.
+    pub group: String,
+    /// The bytes that no volume has.
+    pub free: u64,
 }
 
 impl Lv {
@@ -101,7 +120,10 @@ pub fn volumes(lvm: &Lvm, group: &str) -> Result<Vec<Lv>, CommandError> {
 
 /// The volume group with this name, if it exists. Fails if several groups have the name.
 pub fn group(lvm: &Lvm, name: &str) -> Result<Option<Group>, CommandError> {
-    const FIELDS: [&str; 2] = ["-o", "vg_name,vg_uuid,vg_tags,vg_missing_pv_count"];
+    const FIELDS: [&str; 2] = [
+        "-o",
+        "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,vg_size,vg_free,vg_extent_size",
+    ];
     // Query by name, for the same reason as in `volumes`.
     let report = match lvm.report_of(name, "vgs", &FIELDS) {
         // The command fails if no group or several groups have the name. The read-only query scans all groups
@@ -138,18 +160,41 @@ fn rename_hint(groups: &[Group], node: &str) -> String {
     }
     let command = |group: &Group| {
         let suffix = owner(group).map_or_else(String::new, |owner| format!(" (of node {owner})"));
-        format!("`vgrename {} NEWNAME`{suffix}", group.uuid)
+        format!("`stor-satellite lvm vgrename {} NEWNAME`{suffix}", group.uuid)
     };
     others.into_iter().map(command).collect::<Vec<_>>().join(" or ")
 }
 
-/// All physical volumes as pairs of path and group name. The name is empty for a disk that is in no group.
-pub fn disks(lvm: &Lvm) -> Result<Vec<(String, String)>, CommandError> {
+/// All physical volumes.
+pub fn disks(lvm: &Lvm) -> Result<Vec<Pv>, CommandError> {
     // The read-only query scans all groups without waiting for locks.
-    let report = lvm.report("pvs", &["--readonly", "-o", "pv_name,vg_name"])?;
-    Ok(rows(&report, "pv")
-        .map(|row| (text(row, "pv_name"), text(row, "vg_name")))
-        .collect())
+    let report = lvm.report("pvs", &["--readonly", "-o", "pv_name,pv_uuid,vg_name,pv_free"])?;
+    let disk = |row| Pv {
+        path: text(row, "pv_name"),
+        uuid: text(row, "pv_uuid"),
+        group: text(row, "vg_name"),
+        free: number(row, "pv_free").unwrap_or(0),
+    };
+    Ok(rows(&report, "pv").map(disk).collect())
+}
+
+/// Each physical volume's UUID with each thin pool of its group. Only the tags of the pools are filled in.
+pub(super) fn thin_pools_by_disk(lvm: &Lvm) -> Result<Vec<(String, Lv)>, CommandError> {
+    // Groups are matched by UUID, because disks from other machines may bring the same name.
+    let disks = lvm.report("pvs", &["--readonly", "-o", "pv_uuid,vg_uuid"])?;
+    let select = ["--select", "segtype=thin-pool"];
+    let pools = lvm.report(
+        "lvs",
+        &[&["--readonly", "-o", "vg_uuid,lv_tags"], &select[..]].concat(),
+    )?;
+    let pools: Vec<_> = rows(&pools, "lv").map(volume).collect();
+    let of_disk = |disk| {
+        let in_group = pools
+            .iter()
+            .filter(move |pool| pool.group.uuid == text(disk, "vg_uuid"));
+        in_group.map(move |pool| (text(disk, "pv_uuid"), pool.clone()))
+    };
+    Ok(rows(&disks, "pv").flat_map(of_disk).collect())
 }
 
 fn rows<'a>(report: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
@@ -167,6 +212,9 @@ fn in_group(row: &Value) -> Group {
         uuid: text(row, "vg_uuid"),
         tags: list(row, "vg_tags"),
         missing: number(row, "vg_missing_pv_count").unwrap_or(0),
+        size: number(row, "vg_size").unwrap_or(0),
+        free: number(row, "vg_free").unwrap_or(0),
+        extent: number(row, "vg_extent_size").unwrap_or(0),
     }
 }
 
@@ -231,11 +279,11 @@ mod tests {
             ..Group::default()
         };
         let (ours, theirs) = (group("a", &["stor.node=s1"]), group("b", &["stor.node=s2"]));
-        let wanted = "`vgrename b NEWNAME` (of node s2)";
+        let wanted = "`stor-satellite lvm vgrename b NEWNAME` (of node s2)";
         assert_eq!(rename_hint(&[ours, theirs.clone()], "s1"), wanted);
         let adopted = group("c", &[]);
         assert_eq!(rename_hint(&[adopted.clone(), theirs], "s1"), wanted);
-        let both = "`vgrename c NEWNAME` or `vgrename c NEWNAME`";
+        let both = "`stor-satellite lvm vgrename c NEWNAME` or `stor-satellite lvm vgrename c NEWNAME`";
         assert_eq!(rename_hint(&[adopted.clone(), adopted], "s1"), both);
     }
 

@@ -36,16 +36,23 @@ pub(crate) fn reconcile(
     Ok(work.iter().map(process).collect())
 }
 
+/// The thin volumes of a pool by name.
+type Volumes = BTreeMap<String, Lv>;
+
 /// Lists the thin volumes. Bypasses the report cache if a snapshot replica is to be deleted or would be
 /// reported as lost.
 fn list_volumes(
     store: &ThinStore,
     work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
-) -> Result<(Vec<Lv>, DmStatus), ThinError> {
-    let (volumes, mapped) = store.volumes()?;
+) -> Result<(Volumes, DmStatus), ThinError> {
+    let list = || -> Result<(Volumes, DmStatus), ThinError> {
+        let (all, mapped) = store.volumes()?;
+        let in_pool = all.into_iter().filter(|lv| lv.pool == store.pool);
+        Ok((in_pool.map(|lv| (lv.name.clone(), lv)).collect(), mapped))
+    };
+    let (volumes, mapped) = list()?;
     let exists = |(volume, snapshot, replica): &SnapshotReplicaKey| {
-        let name = ThinStore::snapshot_name(*volume, *snapshot, *replica);
-        volumes.iter().any(|lv| lv.name == name && lv.pool == store.pool)
+        volumes.contains_key(&ThinStore::snapshot_name(*volume, *snapshot, *replica))
     };
     let can_use_cache = work.iter().all(|(key, work)| match work.action {
         SnapshotAction::Create | SnapshotAction::Rebuild => true,
@@ -56,12 +63,12 @@ fn list_volumes(
         return Ok((volumes, mapped));
     }
     store.invalidate();
-    store.volumes()
+    list()
 }
 
 fn reconcile_one(
     store: &ThinStore,
-    volumes: &[Lv],
+    volumes: &Volumes,
     (mapped, exclusive): (&DmStatus, &ExclusiveBytes),
     (volume, snapshot, replica): SnapshotReplicaKey,
     action: SnapshotAction,
@@ -71,7 +78,7 @@ fn reconcile_one(
         return Ok(SnapshotPresence::Missing);
     }
     let name = ThinStore::snapshot_name(volume, snapshot, replica);
-    let find = |name: &str| volumes.iter().find(|lv| lv.name == name && lv.pool == store.pool);
+    let find = |name: &str| volumes.get(name);
     let table = find(&ThinStore::table_name(&name));
     if action == SnapshotAction::Delete {
         for lv in table.into_iter().chain(find(&ThinStore::unfinished(&name))) {

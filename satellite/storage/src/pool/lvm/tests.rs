@@ -54,8 +54,8 @@ fn interrupted_pool_removal_leaves_nothing_after_retry() {
         destroy::release_pool(store, &|_| Ok(()))?;
         // Only a physical volume without a group may remain. It counts as an unused disk.
         let unassigned = report::disks(&store.lvm)?;
-        for (path, _) in unassigned {
-            store.change("pvremove", &[&path])?;
+        for disk in unassigned {
+            store.change("pvremove", &[&disk.path])?;
         }
         Ok(())
     });

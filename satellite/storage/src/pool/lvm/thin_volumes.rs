@@ -157,10 +157,15 @@ impl ThinStore {
     fn check(&self, all: &[Lv]) -> Result<(), ThinError> {
         match all.iter().find(|lv| is_pool(lv, self)) {
             Some(pool) => check_pool_disks(pool, all),
-            None => Err(ThinError::GroupMissing {
-                group: self.group.clone(),
-                pool: self.pool.clone(),
-            }),
+            None => Err(self.missing()),
+        }
+    }
+
+    /// The error for a report that lacks the pool.
+    pub(super) fn missing(&self) -> ThinError {
+        ThinError::GroupMissing {
+            group: self.group.clone(),
+            pool: self.pool.clone(),
         }
     }
 

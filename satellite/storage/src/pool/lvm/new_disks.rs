@@ -1,0 +1,117 @@
+//! The checks and the wipe that precede the first use of a disk, in a new pool or in one that is extended.
+
+use super::destroy::DiskOps;
+use super::layout;
+use super::report;
+use super::thin_volumes::ThinStore;
+use super::{Device, ThinError};
+use crate::pool::disk::fingerprint::WipeConfirmation;
+use crate::pool::disk::identity::Identity;
+use crate::pool::disk::links::is_same_device;
+use crate::pool::disk::lsblk::Disk;
+
+/// Checks and wipes the selected disks. Returns the arguments that add them with `vgcreate` or `vgextend`.
+pub(super) fn prepare(
+    store: &ThinStore,
+    devices: &[Device],
+    disks: DiskOps<'_>,
+) -> Result<Vec<String>, ThinError> {
+    let selected: Vec<_> = devices.iter().map(|device| device.path.as_str()).collect();
+    let all = (disks.scan)(&selected)?;
+    // A physical volume that is in no group holds no data. An earlier attempt may have left it behind.
+    let mut unassigned = report::disks(&store.lvm)?;
+    unassigned.retain(|disk| disk.group.is_empty());
+    let is_unassigned = |path: &str| unassigned.iter().any(|disk| is_same_device(&disk.path, path));
+    // Check all disks before modifying any. From here on, they go by the kernel's names, because a wipe removes
+    // the links that are named after the contents.
+    let (mut paths, mut to_wipe) = (Vec::new(), Vec::new());
+    for device in devices {
+        let found = find(device, &all)?;
+        paths.push(found.path.clone());
+        if !(is_unassigned(&found.path) && found.may_be_lvm_leftover()) {
+            to_wipe.extend(confirmed_contents(device, found)?.map(|reason| (found, reason)));
+        }
+    }
+    for (disk, reason) in to_wipe {
+        wipe(disk, &reason, disks)?;
+    }
+    let smallest = devices.iter().map(|device| device.size).min();
+    let area = layout::metadata_area(smallest.unwrap_or_default());
+    let size = ["--metadatasize".to_owned(), format!("{}m", area >> 20)];
+    let labelled: Vec<_> = paths.iter().filter(|path| is_unassigned(path)).collect();
+    if !labelled.is_empty() {
+        // The later command does not resize the metadata area of an existing physical volume.
+        let arguments: Vec<_> = size.iter().chain(labelled).map(String::as_str).collect();
+        store.change("pvcreate", &arguments)?;
+    }
+    Ok(size
+        .into_iter()
+        .chain([store.group.clone()])
+        .chain(paths)
+        .collect())
+}
+
+fn wipe(disk: &Disk, reason: &str, disks: DiskOps<'_>) -> Result<(), ThinError> {
+    let (path, model, serial) = (disk.path.clone(), &disk.model, &disk.serial);
+    tracing::warn!(disk = path, model, serial, reason, "wiping disk");
+    match (disks.overwrite)(disk) {
+        Ok(true) => Ok(()),
+        Ok(false) => {
+            let reason = "changed after it was checked".to_owned();
+            Err(ThinError::Disk { path, reason })
+        }
+        Err(source) => Err(ThinError::Wipe { path, source }),
+    }
+}
+
+/// Returns a description of the contents that must be wiped, if any. Fails if the disk cannot be used. A wipe
+/// confirmation applies to one disk, and only to the contents it had at the time.
+fn confirmed_contents(device: &Device, found: &Disk) -> Result<Option<String>, ThinError> {
+    let Some(reason) = found.in_use.clone() else {
+        return Ok(None);
+    };
+    let path = device.path.clone();
+    if found.leftover.is_none() {
+        return Err(ThinError::Disk { path, reason });
+    }
+    let chosen = device.identity.as_ref();
+    if found.serial.is_empty() && chosen.is_some_and(|chosen| chosen.is_unverifiable(&found.identity)) {
+        return Err(ThinError::UnverifiableDisk { path, reason });
+    }
+    let confirmation = device.wipe_confirmation.as_ref();
+    let is_confirmed = |confirmation: &WipeConfirmation| {
+        let now = found.fingerprint.as_ref();
+        now.is_some_and(|now| now.has_nothing_new(&confirmation.fingerprint))
+    };
+    if !confirmation.is_some_and(is_confirmed) {
+        let shown = confirmation.map(|confirmation| confirmation.description.clone());
+        return Err(ThinError::WipeNotConfirmed { path, reason, shown });
+    }
+    Ok(Some(reason))
+}
+
+/// Finds the disk at the device's path and verifies that it is still the selected disk.
+fn find<'a>(device: &Device, disks: &'a [Disk]) -> Result<&'a Disk, ThinError> {
+    let path = device.path.clone();
+    let Some(found) = disks.iter().find(|disk| is_same_device(&disk.path, &path)) else {
+        let reason = "was not found".to_owned();
+        return Err(ThinError::Disk { path, reason });
+    };
+    let chosen = device.identity.as_ref();
+    let same = found.size == device.size
+        && found.model == device.model
+        && found.serial == device.serial
+        && chosen.is_none_or(|chosen| chosen.may_be(&found.identity));
+    if same {
+        return Ok(found);
+    }
+    let describe = |size: u64, model: &str, serial: &str, identity: Option<&Identity>| {
+        let identity = identity.map(Identity::to_string).unwrap_or_default();
+        format!("{size} bytes, model {model:?}, serial {serial:?}{identity}")
+    };
+    Err(ThinError::OtherDisk {
+        path,
+        found: describe(found.size, &found.model, &found.serial, Some(&found.identity)),
+        expected: describe(device.size, &device.model, &device.serial, chosen),
+    })
+}
