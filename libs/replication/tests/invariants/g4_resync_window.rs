@@ -50,6 +50,19 @@ fn slow_copies_shrink_the_window() {
 }
 
 #[test]
+fn copies_on_a_full_link_run_alone_with_pauses() {
+    let mut resync = at_full_speed();
+    (0..40).for_each(|_| resync.round(300));
+    let jobs = [(); 12].map(|()| {
+        resync.round(300);
+        resync.jobs()
+    });
+    assert!(jobs.contains(&0) && jobs.iter().max() == Some(&1), "{jobs:?}");
+    (0..2).for_each(|_| resync.round(600));
+    assert!(most_jobs(&mut resync, 20, |_, _| {}) >= 4);
+}
+
+#[test]
 fn idle_volume_is_copied_in_few_round_trips() {
     let size = 256 * MIB;
     let mut resync = FullResync::new(size, &[A], &[ByteRange::new(0, size)]);

@@ -49,7 +49,7 @@ impl<P: Payload> Engine<P> {
             let Some(resync) = self.resync_mut(target) else {
                 return;
             };
-            if taken.len() >= resync.window.jobs() || query_pending {
+            if taken.len() >= resync.window.jobs(now) || query_pending {
                 return;
             }
             let remaining = &resync.remaining;

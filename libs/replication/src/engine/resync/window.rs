@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::engine::Counters;
-use crate::time::{LEASE, Time};
+use crate::time::Time;
 
 /// The window while clients send requests (512 KiB).
 const MIN_JOBS: usize = 2;
@@ -17,9 +17,12 @@ const INITIAL_JOBS: usize = 4;
 const MAX_JOBS: usize = 32;
 /// A job that takes longer shows that queues are building up. This is far below the request deadlines.
 const TARGET_LATENCY: Duration = Duration::from_millis(100);
-
-/// A job that takes longer runs alone. The renewal of a lease must be able to pass the copies on its connection.
-const MAX_LATENCY: Duration = LEASE;
+/// A job that takes longer shows a full link, or a very slow one. It runs alone, which also lets the renewal of a lease
+/// pass the copies on its connection.
+const MAX_LATENCY: Duration = Duration::from_millis(400);
+/// The pause after such a job if it already ran alone. TCP gives each busy connection an equal share of a link, so only
+/// pauses keep many resyncs from taking most of it. With this, twenty leave six readers 0.6 of 100 Mbit/s.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// The time and the number of client requests at the start or the end of a job.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +48,7 @@ pub(in crate::engine) struct Window {
     /// The jobs that were in flight at the last reduction and have not finished. They report the same load
     /// again, so they are ignored.
     stale: usize,
+    paused_until: Time,
 }
 
 impl Default for Window {
@@ -52,14 +56,15 @@ impl Default for Window {
         Self {
             jobs: INITIAL_JOBS,
             stale: 0,
+            paused_until: Time::default(),
         }
     }
 }
 
 impl Window {
     /// Returns the maximum number of concurrent jobs.
-    pub(super) fn jobs(&self) -> usize {
-        self.jobs
+    pub(super) fn jobs(&self, now: Time) -> usize {
+        if now < self.paused_until { 0 } else { self.jobs }
     }
 
     /// Adjusts the window after a job has finished. `in_flight` is the number of other jobs.
@@ -71,6 +76,9 @@ impl Window {
         }
         let latency = end.at.since(start.at);
         let floor = if latency > MAX_LATENCY {
+            if self.jobs == 1 {
+                self.paused_until = end.at + PAUSE;
+            }
             1
         } else if end.client_requests != start.client_requests && !mutation!(WindowIgnoresClients) {
             MIN_JOBS
@@ -80,6 +88,7 @@ impl Window {
             self.jobs = (self.jobs + 1).min(MAX_JOBS);
             return;
         };
-        (self.jobs, self.stale) = ((self.jobs / 2).max(floor), in_flight);
+        // A window below the floor returns in steps, or it would fill the link again at once.
+        (self.jobs, self.stale) = ((self.jobs / 2).max(floor.min(self.jobs + 1)), in_flight);
     }
 }
