@@ -25,6 +25,8 @@ const SHALLOW_DEPTH: u64 = 3;
 /// If nothing starts or completes for this long, one more request starts. Requests that hang in one volume's file
 /// would otherwise block all others. The driver must call [`PoolQueue::start`] this often while requests wait.
 pub const STALL_INTERVAL: Duration = Duration::from_millis(100);
+/// On a slow disk, that time is three requests long, up to this limit.
+const MAX_STALL_INTERVAL: Duration = Duration::from_secs(1);
 /// What the transfer of a byte costs, in nanoseconds. This is the speed of a hard disk. Faster disks have a smaller
 /// cost per request, too, and only the ratio matters.
 const NANOS_PER_BYTE: u64 = 7;
@@ -284,7 +286,10 @@ impl<T> PoolQueue<T> {
         if self.waiting == 0 {
             return None;
         }
-        if now.since(self.last_start.max(self.last_completion)) >= STALL_INTERVAL {
+        // A disk that is slower than the interval has not stalled. Its queue would otherwise move into the kernel.
+        let patience =
+            (3 * Duration::from_nanos(self.request_cost)).clamp(STALL_INTERVAL, MAX_STALL_INTERVAL);
+        if now.since(self.last_start.max(self.last_completion)) >= patience {
             self.window.widen(self.in_flight);
         }
         if !self.window.has_room(self.in_flight) {

@@ -229,8 +229,9 @@ fn interrupted_restore_is_complete_or_repeatable() -> anyhow::Result<()> {
 
     let count = crash_point_count()?.min(total_changes);
     let (mut complete, mut incomplete) = (0, 0);
-    // The number of disk changes may differ by one or two between runs.
+    // The number of disk changes differs between runs, because timers cause some. The last point follows them all.
     let mut crash_points: BTreeSet<u64> = (total_changes - FINAL_CHANGES..=total_changes + 1).collect();
+    crash_points.insert(2 * total_changes);
     crash_points.extend((0..count).map(|index| total_changes * index / count));
     for changes in crash_points {
         for is_power_cut in [false, true] {

@@ -32,7 +32,8 @@ fn loads(observed: &Observations) -> impl Iterator<Item = (&str, &str, &Reported
 }
 
 fn is_saturated(load: &ReportedLoad) -> bool {
-    load.saturated_seconds >= MIN_SATURATED_SECONDS
+    // A disk that completes nothing hangs.
+    load.saturated_seconds >= MIN_SATURATED_SECONDS && load.latency_us > 0
 }
 
 /// Returns the load of at most `limit` pools, the longest queue first.

@@ -63,7 +63,7 @@ impl Latency {
         self.valid_until = now + LATENCY_TTL;
     }
 
-    fn get(self, now: Time) -> Option<Duration> {
+    pub(super) fn get(self, now: Time) -> Option<Duration> {
         (now < self.valid_until).then_some(self.average)
     }
 }

@@ -58,8 +58,7 @@ fn copies_on_a_full_link_run_alone_with_pauses() {
         resync.jobs()
     });
     assert!(jobs.contains(&0) && jobs.iter().max() == Some(&1), "{jobs:?}");
-    (0..2).for_each(|_| resync.round(600));
-    assert!(most_jobs(&mut resync, 20, |_, _| {}) >= 4);
+    assert!(most_jobs(&mut resync, 45, |_, _| {}) >= 4);
 }
 
 #[test]

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use stor_replication::congestion::{Window, weight};
 use stor_replication::engine::{Event, IoError, Request, State};
+use stor_replication::range::ByteRange;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Rig, block, row, view};
+use super::full_resync::{FullResync, MIB};
 
 /// A client with a deep queue, whose writes take their turns on one disk.
 struct Client {
@@ -95,6 +97,28 @@ fn fence_fails_the_backlog() {
             .values()
             .all(|result| *result == Err(IoError::Fenced))
     );
+}
+
+#[test]
+fn writes_wait_for_a_resync_target_in_a_busy_pool() {
+    const SIZE: u64 = 1024 * MIB;
+    let mut resync = FullResync::new(SIZE, &[A], &[ByteRange::new(0, SIZE)]);
+    (0..40).for_each(|_| resync.round(1));
+    resync.rig.service_times.insert(B, Duration::from_millis(7));
+    let (rig, submitted) = (resync.rig, 0);
+    let mut client = Client { rig, submitted };
+    for _ in 0..2000 {
+        // The pool of B gives the volume a turn in each round, and A keeps up with any rate.
+        client.fill();
+        let rig = &mut client.rig;
+        rig.run_if(10, |sent| sent.replica == A || sent.header.kind != Kind::Write);
+        if rig.waiting(Kind::Write).contains(&B) {
+            let write = rig.take(Kind::Write, B);
+            rig.respond(&write);
+        }
+    }
+    assert!((1..60).contains(&client.in_flight()), "{}", client.in_flight());
+    assert!(client.rig.done.len() < 3000, "{}", client.rig.done.len());
 }
 
 #[test]

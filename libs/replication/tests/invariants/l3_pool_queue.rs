@@ -182,6 +182,13 @@ fn requests_that_hang_do_not_block_other_volumes() {
 }
 
 #[test]
+fn queue_of_a_very_slow_disk_stays_in_front_of_it() {
+    let mut disk = Disk::run(250 * MS, Duration::ZERO, &[client(256)], Duration::from_mins(5));
+    assert!(disk.running.len() < 6, "{}", disk.running.len());
+    assert!(!disk.queue.load(disk.now).saturated_for.is_zero());
+}
+
+#[test]
 fn service_time_leaves_out_the_wait_for_a_turn() {
     let service_time = |disk: Disk, node_rate| disk.queue.service_time(disk.now, node_rate);
     let busy = [client(256); 4];

@@ -19,7 +19,7 @@ use crate::time::Time;
 pub(in crate::engine) const TARGET_LATENCY: Duration = Duration::from_millis(200);
 /// Clients do not wait for a resync target that has made no progress for this long.
 const TARGET_PATIENCE: Duration = Duration::from_secs(1);
-/// Nor for one whose window is this many times smaller than those of the in-sync replicas.
+/// Nor for one whose disk is slow, and whose window is this many times smaller than those of the in-sync replicas.
 const TARGET_SLOWNESS: u64 = 8;
 
 /// A backlog is reported after this time. A saturated pool is reported sooner, and then explains it.
@@ -127,8 +127,12 @@ impl<P: Payload> Engine<P> {
             return true;
         }
         let smallest = self.in_sync_peers().map(|(_, peer)| peer.window.limit()).min();
+        // A queue in the target's pool also shrinks its window. Writes that did not wait would lengthen that queue.
+        let service_time = peer.write_service_time.get(now);
+        let keeps_up = service_time.is_some_and(|time| time < TARGET_LATENCY)
+            || peer.window.limit() * TARGET_SLOWNESS >= smallest.unwrap_or_default();
         self.receives_writes(replica)
-            && peer.window.limit() * TARGET_SLOWNESS >= smallest.unwrap_or_default()
+            && keeps_up
             && peer
                 .waiting_since()
                 .is_none_or(|since| now.since(since) < TARGET_PATIENCE)
