@@ -33,9 +33,11 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
             tenant: None,
         })
         .await?;
-    context
-        .out
-        .list(disks, "no disks found: no online node has reported any", table)
+    context.out.list(
+        disks,
+        "no disks found: no online node has reported any; a node that has just started is still scanning",
+        table,
+    )
 }
 
 fn table(disks: &[DiskDetails]) -> Table {

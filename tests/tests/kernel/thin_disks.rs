@@ -113,6 +113,42 @@ fn wait_failed(cluster: &Cluster, text: &str) -> anyhow::Result<String> {
 }
 
 #[test]
+fn striped_pool_takes_one_disk_and_a_failed_extension_keeps_none() -> anyhow::Result<()> {
+    let test = "thin_disks::striped_pool_takes_one_disk_and_a_failed_extension_keeps_none";
+    let [b, c, d] = [Disk::B, Disk::C, Disk::D].map(Disk::path);
+    let prepare = || {
+        sh(&format!(
+            "lvm vgcreate -q vga {b} {c}; lvm lvcreate -q --type thin-pool -i 2 -L 64M -n thin vga; mkfs.ext4 -q {d}"
+        ))
+        .map(drop)
+    };
+    with(test, &[200 * MIB; 3], prepare, |cluster| {
+        cluster.storctl_line(&format!(
+            "pool create {POOL} --node s1 --lvm-thin vga/thin --adopt"
+        ))?;
+        let volume = create_single(cluster, "db", "16Mi")?;
+        let medium = volume.attach_socket()?;
+        let mut history = volume.fill(&medium, 64)?;
+        let add = format!("pool extend {POOL} --node s1 --device {d} --wipe --yes");
+        let error = cluster.storctl_exits(&format!("{add} --by 10Gi"), 1)?;
+        ensure!(error.contains("lower --by"), "{error}");
+        ensure!(sh(&format!("blkid -p {d}"))?.contains("ext4"));
+
+        // One disk cannot continue a RAID.
+        sh(
+            "modprobe dm-raid; lvm lvcreate -q --type raid1 -m 1 -L 32M --nosync -n raid vga
+            lvm lvconvert -q --yes --type thin-pool vga/raid",
+        )?;
+        cluster.storctl_line("pool create raid --node s1 --lvm-thin vga/raid --adopt")?;
+        cluster.storctl_exits(&add.replacen(POOL, "raid", 1), 1)?;
+        ensure!(sh("lvm vgs --noheadings -o pv_count vga")?.trim() == "2");
+        extend(cluster, &format!("--device {d} --wipe --yes"), 150)?;
+        volume.verify(&medium, &mut history)?;
+        volume.detach(CLIENT)
+    })
+}
+
+#[test]
 fn pool_grows_on_stacked_devices_and_none_of_them_can_be_wiped() -> anyhow::Result<()> {
     let test = "thin_disks::pool_grows_on_stacked_devices_and_none_of_them_can_be_wiped";
     if ["mdadm", "cryptsetup"]

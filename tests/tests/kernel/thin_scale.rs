@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use stor_device::device_mapper;
-use stor_tests::cluster::Cluster;
+use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 
 use super::thin::{FIRST, MIB, POOL, wait_disk, with};
@@ -60,7 +60,7 @@ fn measure(cluster: &Cluster, replicas: u32) -> anyhow::Result<()> {
         median(|round| cluster.storctl_line(&format!("snapshot create first@s{replicas}-{round}")))?;
     let lvm = median(|round| {
         sh(&format!(
-            "lvm lvcreate -q -An -V 16M -T vga/thin -n plain{replicas}-{round}"
+            "lvm lvcreate --config 'devices/filter=[\"a|ubd|\",\"r|.*|\"]' -q -An -V 16M -T vga/thin -n plain{replicas}-{round}"
         ))
     })?;
     println!("{replicas} replicas: create {create:.1?}, snapshot {snapshot:.1?}, one lvcreate {lvm:.1?}");
@@ -81,6 +81,9 @@ fn volumes_and_snapshots_are_created_among_two_thousand_thin_volumes() -> anyhow
         let volume = Volume::of(cluster, "first");
         let medium = volume.attach_socket()?;
         let mut history = volume.fill(&medium, 64)?;
+        // Every satellite lists all devices of the machine, which has one CPU.
+        let others = ["s2", "s3", CLIENT];
+        cluster.kill(&others)?;
         let mut present = 0;
         for replicas in REPLICAS {
             add_volumes(present..2 * replicas)?;
@@ -92,6 +95,8 @@ fn volumes_and_snapshots_are_created_among_two_thousand_thin_volumes() -> anyhow
             active == usize::try_from(present)?,
             "{active} thin volumes are active"
         );
+        sh("dmsetup ls | cut -f1 | grep vga-other | xargs dmsetup remove")?;
+        cluster.start_again(&others)?;
         volume.verify(&medium, &mut history)
     };
     with(test, &[16 * 1024 * MIB], || Ok(()), body)

@@ -3,9 +3,11 @@
 use stor_api::objects::{Check, Pool, PoolState, Severity};
 use stor_api::size;
 use stor_proto::MIN_POOL_FREE_BYTES;
+use stor_proto::satellite::PoolStatus;
 
 use super::check::check;
 use crate::observed::Observations;
+use crate::observed::failures::has_failed;
 
 /// Fill levels, in percent, at which a pool is reported. From the last level, no new replicas are placed in
 /// it.
@@ -21,9 +23,7 @@ pub(super) fn checks(pools: &[Pool], observed: &Observations) -> Vec<Check> {
             .node(&pool.node)
             .and_then(|node| node.pools.get(&pool.name));
         match pool.state {
-            PoolState::Failed => {
-                checks.push(failed(pool, report.is_some_and(|report| report.storage_failed)));
-            }
+            PoolState::Failed => checks.push(failed(pool, report)),
             PoolState::Ready if pool.capacity_bytes > 0 => {
                 checks.extend(metadata(pool).into_iter().chain(full(pool)));
             }
@@ -60,7 +60,8 @@ fn metadata_percent(pool: &Pool) -> u128 {
     u128::from(pool.metadata_used_bytes) * 100 / u128::from(pool.metadata_capacity_bytes.max(1))
 }
 
-fn failed(pool: &Pool, storage_failed: bool) -> Check {
+fn failed(pool: &Pool, report: Option<&PoolStatus>) -> Check {
+    let storage_failed = report.is_some_and(|report| report.storage_failed);
     let Pool { name, node, .. } = pool;
     let is_full = pool.capacity_bytes > 0 && pool.free_bytes < MIN_POOL_FREE_BYTES;
     // The disk of a pool that is only full works, and must not be replaced.
@@ -69,6 +70,9 @@ fn failed(pool: &Pool, storage_failed: bool) -> Check {
             "{}, delete volumes or snapshots in the pool, or move replicas to other pools: storctl rebalance",
             enlarge(pool)
         )
+    } else if report.is_some_and(|report| !has_failed(report)) {
+        // `pool replace` refuses such a pool.
+        format!("its replicas still work; fix the reported cause on {node}")
     } else {
         format!(
             "check the pool's directory or volume group, and its disk, on the node; if the disk is dead, install a new \

@@ -255,7 +255,10 @@ pub enum ThinError {
         source: CommandError,
     },
     /// The volume group has too little free space for an extension.
-    #[error("volume group {group} has {free} bytes free, but {wanted} are needed; add a disk with --device")]
+    #[error(
+        "volume group {group} can supply {} MiB, but {} MiB are needed; lower --by, or add more disks with --device",
+        free >> 20, wanted.div_ceil(1 << 20)
+    )]
     GroupTooSmall {
         /// The volume group.
         group: String,
@@ -275,7 +278,7 @@ pub enum ThinError {
     /// The thin pool's metadata is full or nearly full.
     #[error(
         "the metadata of the thin pool {group}/{pool} is {percent} % full ({}); extend it with `storctl \
-         pool extend`",
+         pool extend`, and --device or --by",
         if *read_only { "the pool is read-only until the metadata is extended".to_owned() } else { format!("no new replicas or snapshots at {METADATA_FULL_PERCENT} % or more") }
     )]
     MetadataFull {
@@ -290,8 +293,8 @@ pub enum ThinError {
     },
     /// The thin pool is out of data space.
     #[error(
-        "the thin pool {group}/{pool} is full ({free} bytes free); extend it with `storctl pool extend`, \
-         or free some space"
+        "the thin pool {group}/{pool} is full ({free} bytes free); free some space, or extend it with \
+         `storctl pool extend`, and --device or --by"
     )]
     Full {
         /// The volume group.

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each step starts from what LVM reports, so an interrupted extension can be repeated. No step reads a volume, so
-//! all work while the pool is full.
+//! all work while the pool is full. An extension that fails takes its new disks out of the group again.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,9 @@ use super::dm_status::ThinPoolStatus;
 use super::health::check_no_missing_disks;
 use super::report::{self, Lv, Pv};
 use super::thin_volumes::ThinStore;
-use super::{Device, ThinError, new_disks};
+use super::{Device, ThinError, layout, new_disks};
 use crate::pool::disk::links::is_same_device;
+use crate::pool::subprocess::CommandError;
 
 /// Stor doubles the metadata of its own pools at this usage in percent, before the health check warns.
 const AUTOMATIC_PERCENT: u64 = 70;
@@ -24,6 +25,8 @@ const AUTOMATIC_PERCENT: u64 = 70;
 const HALF_FULL_PERCENT: u64 = 50;
 /// An automatic step that has changed nothing is repeated after this time, or when the usage changes.
 const RETRY_INTERVAL: Duration = Duration::from_mins(5);
+/// The start of a disk, before LVM's metadata area.
+const PV_HEADER_BYTES: u64 = 1 << 20;
 
 /// A request to extend a pool.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -57,8 +60,68 @@ impl ThinStore {
     ) -> Result<(), ThinError> {
         let before = self.current_pool()?;
         check_no_missing_disks(&before.group)?;
-        let is_own = was_created_for(&before.group, &before);
-        let members = self.add_disks(extension, disks)?;
+        let (known, mut new) = (self.members()?, extension.devices.clone());
+        new.retain(|device| !known.iter().any(|disk| is_same_device(&disk.path, &device.path)));
+        if !new.is_empty() {
+            // A wipe cannot be undone, so a size that cannot be reached is refused first.
+            let usable = |device: &Device| {
+                let label = layout::metadata_area(device.size) + PV_HEADER_BYTES;
+                before.group.in_extents(device.size.saturating_sub(label))
+            };
+            let free = before.group.free + new.iter().map(usable).sum::<u64>();
+            self.missing_bytes(extension, &before, free)?;
+            let arguments = new_disks::prepare(self, &new, disks)?;
+            let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+            self.change("vgextend", &arguments)?;
+        }
+        let is_added = |disk: &Pv| !known.iter().any(|old| old.uuid == disk.uuid);
+        // The host would otherwise see a group that lacks a disk.
+        self.register_disks(|disk| extension.names(disk) || is_added(disk))?;
+        let members = self.members()?;
+        let result = self.take_space(
+            extension,
+            status,
+            was_created_for(&before.group, &before),
+            &members,
+        );
+        for disk in members.iter().filter(|disk| result.is_err() && is_added(disk)) {
+            self.release_disk(disk);
+        }
+        result
+    }
+
+    /// The bytes that the pool lacks for the requested size, if there is one. Fails if they exceed `free`.
+    fn missing_bytes(&self, extension: &Extension, pool: &Lv, free: u64) -> Result<Option<u64>, ThinError> {
+        match extension.size.map(|size| size.saturating_sub(pool.size)) {
+            Some(wanted) if wanted > free => {
+                let group = self.group.clone();
+                Err(ThinError::GroupTooSmall { group, wanted, free })
+            }
+            wanted => Ok(wanted),
+        }
+    }
+
+    /// Takes a disk out of the group, or its loss would later make the group fail. LVM refuses one that is in use.
+    fn release_disk(&self, disk: &Pv) {
+        let released = self
+            .change("vgreduce", &[&self.group, &disk.path])
+            .and_then(|()| {
+                self.unregister_disks(std::slice::from_ref(disk));
+                self.change("pvremove", &[&disk.path])
+            });
+        if let Err(error) = released {
+            tracing::warn!(disk = disk.path, %error, "cannot release the disk of a failed extension");
+        }
+    }
+
+    /// Extends the metadata and the data on the group's `members`.
+    fn take_space(
+        &self,
+        extension: &Extension,
+        status: &ThinPoolStatus,
+        is_own: bool,
+        members: &[Pv],
+    ) -> Result<(), ThinError> {
         // Others may share an adopted group, so its pool takes only the space that the request is about.
         let (named, others): (Vec<_>, Vec<_>) = members.iter().partition(|disk| extension.names(disk));
         let resized = if is_own || named.is_empty() {
@@ -72,11 +135,7 @@ impl ThinStore {
         let pool = self.current_pool()?;
         let (group, free) = (&pool.group, pool.group.free);
         let new_space = named.iter().map(|disk| disk.free).sum::<u64>() + free.saturating_sub(free_before);
-        let (data, room) = match extension.size.map(|size| size.saturating_sub(pool.size)) {
-            Some(wanted) if wanted > free => {
-                let group = self.group.clone();
-                return Err(ThinError::GroupTooSmall { group, wanted, free });
-            }
+        let (data, room) = match self.missing_bytes(extension, &pool, free)? {
             Some(wanted) => (wanted, free - wanted),
             None if is_own => (group.room_for_data(free, pool.metadata_size), free),
             None => (new_space, new_space),
@@ -107,27 +166,25 @@ impl ThinStore {
             } else {
                 Vec::new()
             };
-            self.change("lvextend", &[&["--size", &size, &name], only.as_slice()].concat())?;
+            self.extend_data(&[&["--size", &size, &name], only.as_slice()].concat())?;
         }
         Ok(())
     }
 
-    /// Adds the disks that are not in the group yet, and returns all disks of the group.
-    fn add_disks(&self, extension: &Extension, disks: DiskOps<'_>) -> Result<Vec<Pv>, ThinError> {
-        let members = || -> Result<Vec<Pv>, ThinError> {
-            let all = report::disks(&self.lvm)?.into_iter();
-            Ok(all.filter(|disk| disk.group == self.group).collect())
-        };
-        let (known, mut new) = (members()?, extension.devices.clone());
-        new.retain(|device| !known.iter().any(|disk| is_same_device(&disk.path, &device.path)));
-        if !new.is_empty() {
-            let arguments = new_disks::prepare(self, &new, disks)?;
-            let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-            self.change("vgextend", &arguments)?;
+    /// LVM continues the stripes of a pool. If too few disks have space for that, the new part is not striped.
+    fn extend_data(&self, arguments: &[&str]) -> Result<(), CommandError> {
+        match self.change("lvextend", arguments) {
+            Err(CommandError::Failed { stderr, .. }) if stderr.contains("Insufficient suitable") => {
+                self.change("lvextend", &[&["--stripes", "1"], arguments].concat())
+            }
+            result => result,
         }
-        // The host would otherwise see a group that lacks a disk.
-        self.register_disks(|disk| extension.names(disk) || !known.iter().any(|old| old.uuid == disk.uuid))?;
-        members()
+    }
+
+    /// The disks of the group.
+    fn members(&self) -> Result<Vec<Pv>, ThinError> {
+        let all = report::disks(&self.lvm)?.into_iter();
+        Ok(all.filter(|disk| disk.group == self.group).collect())
     }
 
     /// The thin pool in a report that is not cached.

@@ -77,6 +77,18 @@ fn requested_size_is_exact_or_refused() {
 }
 
 #[test]
+fn size_that_the_new_disk_cannot_supply_leaves_the_disk_alone() {
+    let (machine, store) = Machine::with_replica();
+    let before = machine.state();
+    let result = extend(&store, disk(None, None), Some(3 * TIB));
+    assert!(
+        matches!(result, Err(ThinError::GroupTooSmall { .. })),
+        "{result:?}"
+    );
+    assert_eq!(machine.state(), before);
+}
+
+#[test]
 fn metadata_doubles_before_it_fills_until_the_reserve_is_used() {
     let (_machine, store) = Machine::with_replica();
     let mut automatic = growth::Automatic::default();
