@@ -79,8 +79,9 @@ fn volumes_and_snapshots_are_created_among_two_thousand_thin_volumes() -> anyhow
         ))?;
         cluster.storctl_line(&format!("volume create first 16Mi --pool {POOL} --replicas 1"))?;
         let volume = Volume::of(cluster, "first");
-        let medium = volume.attach_socket()?;
-        let mut history = volume.fill(&medium, 64)?;
+        let mut history = volume.fill(&volume.attach_socket()?, 64)?;
+        volume.detach(CLIENT)?;
+        volume.attach("s1", "socket", false)?;
         // Every satellite lists all devices of the machine, which has one CPU.
         let others = ["s2", "s3", CLIENT];
         cluster.kill(&others)?;
@@ -97,7 +98,9 @@ fn volumes_and_snapshots_are_created_among_two_thousand_thin_volumes() -> anyhow
         );
         sh("dmsetup ls | cut -f1 | grep vga-other | xargs dmsetup remove")?;
         cluster.start_again(&others)?;
-        volume.verify(&medium, &mut history)
+        cluster.storctl_line(&format!("wait node {CLIENT} --for state=online"))?;
+        volume.detach("s1")?;
+        volume.verify(&volume.attach_socket()?, &mut history)
     };
     with(test, &[16 * 1024 * MIB], || Ok(()), body)
 }
