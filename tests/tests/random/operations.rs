@@ -182,6 +182,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("every run has one remote from its start to its end", &["remote create", "remote delete"]),
     ("it needs a job that outlasts a step; see the suite `backups`", &["backup cancel"]),
     ("the model has no keys; see the suite `encryption`", &["volume rekey"]),
+    ("it needs a thin pool and another disk; see the suite `kernel`", &["pool extend"]),
     ("they need two builds; see the suite `upgrade`", &["engine"]),
     ("they need a kernel with a SCSI or NVMe target; see the suite `kernel`", &["target"]),
     ("the runs with two sites draw them", &["mirror"]),
