@@ -91,4 +91,12 @@ async fn an_export_is_complete_or_absent() {
     assert!(image.eq(&source));
     assert!(root.join("image").metadata().unwrap().blocks() * 512 < SIZE / 4);
     assert_eq!(fs::read_dir(root).unwrap().count(), 3);
+
+    // Only on request, damage leaves an image.
+    let (status, output) = run("export db1@a other --tenant t1 --partial");
+    assert!(
+        status == 1 && output.contains("missing: 8.0 MiB at offset 0"),
+        "{output}"
+    );
+    assert_eq!(root.join("other").metadata().unwrap().len(), SIZE);
 }

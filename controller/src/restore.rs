@@ -169,6 +169,7 @@ async fn begin_timeline(
             at: now(),
             principal: None,
             action: Action::BeginTimeline(NewTimeline {
+                holds_requests: true,
                 id: Uuid::new_v4(),
                 backup_index: backup.applied,
                 backup_at: backup.at.clone(),

@@ -6,7 +6,11 @@
 //! Every other change is planned first, too. At a terminal, the user is asked if the controller names a consequence.
 //! A script proceeds with a warning, unless the command calls one of the `confirm` methods: those have always
 //! needed `--yes`.
+//!
+//! A request names the consequences that the user saw at the terminal, so the controller refuses it if it has gained
+//! others while the question was open.
 
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use stor_api::calls::Call;
@@ -23,6 +27,7 @@ use crate::output::{confirm, is_interactive, note};
 pub struct Change<'a, R> {
     context: &'a Context,
     call: Call<R>,
+    shown: OnceLock<Option<String>>,
 }
 
 impl Context {
@@ -36,7 +41,11 @@ impl Context {
         if self.dry_run {
             self.preview(vec![call.clone().dry_run()]).await?;
         }
-        Ok(Change { context: self, call })
+        Ok(Change {
+            context: self,
+            call,
+            shown: OnceLock::new(),
+        })
     }
 
     /// Sends changes in order, and returns the last response. Several are checked first, so that a refusal changes
@@ -46,10 +55,12 @@ impl Context {
             return self.send(call.clone()).await.map(Some);
         }
         let dry_runs = calls.iter().map(|call| call.clone().dry_run());
-        self.accept(&self.plan_of(dry_runs.collect()).await?)?;
-        let mut response = None;
+        let plan = self.plan_of(dry_runs.collect()).await?;
+        self.accept(&plan)?;
+        // The plans of the later changes were made without the first, so they cannot be compared.
+        let (mut confirmed, mut response) = (self.confirmation(&plan), None);
         for call in calls {
-            response = Some(self.client.send(call).await?);
+            response = Some(self.client.send(call.confirmed(confirmed.take())).await?);
         }
         Ok(response)
     }
@@ -110,6 +121,11 @@ impl Context {
         self.confirm(question.trim_end(), command)
     }
 
+    /// What binds a request to `plan`, if a user at a terminal has seen it. A script is not bound.
+    pub fn confirmation(&self, plan: &PlanDetails) -> Option<String> {
+        (self.asks() && is_interactive()).then(|| plan.confirmation())
+    }
+
     /// Whether the user will be asked, so that the facts for a question are needed.
     pub fn asks(&self) -> bool {
         !self.yes && !self.dry_run
@@ -135,9 +151,11 @@ fn steps(plan: &Plan) -> String {
 }
 
 impl<R: Clone> Change<'_, R> {
-    /// What the change would do now.
+    /// What the change would do now. The request is bound to the first plan, from which any question is made.
     pub async fn plan(&self) -> Result<PlanDetails, Failure> {
-        Ok(self.context.client.send(self.call.clone().plan()).await?)
+        let plan = self.context.client.send(self.call.clone().plan()).await?;
+        self.shown.get_or_init(|| self.context.confirmation(&plan));
+        Ok(plan)
     }
 
     /// The plan for a question. It is empty if the user is not asked.
@@ -168,7 +186,8 @@ impl<R: Clone> Change<'_, R> {
 
     /// Sends a change whose response has the notes of its plan, and whose consequences, if any, were confirmed.
     pub async fn send_without_plan(self) -> Result<R, Failure> {
-        Ok(self.context.client.send(self.call).await?)
+        let call = self.call.confirmed(self.shown.into_inner().flatten());
+        Ok(self.context.client.send(call).await?)
     }
 
     pub async fn send(self) -> Result<R, Failure> {
@@ -182,6 +201,6 @@ impl<R: Clone> Change<'_, R> {
                     .is_some_and(|problem| problem.status < 500) => {}
             Err(failure) => return Err(failure),
         }
-        Ok(self.context.client.send(self.call).await?)
+        self.send_without_plan().await
     }
 }

@@ -189,7 +189,10 @@ async fn create_replica(context: &Context, volume: &str, spec: &ReplicaSpec) -> 
         .iter()
         .map(|replica| replica.id)
         .collect();
-    let response = request.send().await?;
+    let response = match spec.replaces {
+        Some(_) => request.send().await?,
+        None => add_once(context, volume, spec, &before).await?,
+    };
     let new = response
         .replicas
         .iter()
@@ -207,6 +210,42 @@ async fn create_replica(context: &Context, volume: &str, spec: &ReplicaSpec) -> 
     })
     .await?;
     context.out.object(&done, volume_and_replicas)
+}
+
+/// Adds one replica to those with the IDs `before`. The request names its node, because a repetition after a lost response
+/// would otherwise add a second one.
+async fn add_once(
+    context: &Context,
+    volume: &str,
+    spec: &ReplicaSpec,
+    before: &[u32],
+) -> Result<Volume, Failure> {
+    let (client, as_asked) = (&context.client, calls::create_replica(volume, spec));
+    let verdicts = client
+        .send(as_asked.clone().plan())
+        .await
+        .map(|plan| plan.plan.placement);
+    let chosen = verdicts.into_iter().flatten().find(|verdict| verdict.chosen);
+    let node = chosen.map(|verdict| verdict.node).or(spec.node.clone());
+    let pinned = ReplicaSpec { node, ..spec.clone() };
+    let failure = match context.send(calls::create_replica(volume, &pinned)).await {
+        Ok(volume) => return Ok(volume),
+        Err(failure) => failure,
+    };
+    if client.has_repeated_a_request() {
+        let now = client.volume(volume).await?;
+        let is_new = |one: &Replica| Some(&one.node) == pinned.node.as_ref() && !before.contains(&one.id);
+        return if now.replicas.iter().any(is_new) {
+            Ok(now)
+        } else {
+            Err(failure)
+        };
+    }
+    if pinned == *spec || failure.placement.is_empty() {
+        return Err(failure);
+    }
+    // Another change has taken the node since the plan.
+    context.send(as_asked).await
 }
 
 /// Polls until the `new` replica is in sync and the `old` replica, if any, has been removed.

@@ -23,8 +23,9 @@ use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
     ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
-    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS, SCHEDULE_CONTROLS, SCHEDULES,
-    SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH, VOLUME_FORMATS, when,
+    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS, PROTECTION,
+    SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH,
+    VOLUME_FORMATS, when,
 };
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
@@ -406,6 +407,8 @@ commands! {
     /// Adds a replica to a volume, which may be in use.
     PlaceReplica(args: replica::PlaceReplica)
         => place_replica(args.volume, &args.placement, args.replaces), since 0;
+    /// Lets the new replica of a move replace another replica. The former source stays.
+    RedirectMove(args: replica::RedirectMove) => redirect_move(args), since PROTECTION;
     /// Removes a replica as soon as no data would be lost.
     #[serde(rename = "leave-replica")]
     RemoveReplica(args: replica::RemoveReplica) => remove_replica(args.volume, args.replica), since 0;
@@ -415,6 +418,11 @@ commands! {
         => create_schedule(args.id, &args.name, &args.spec), since args.spec.required_version();
     /// Changes, pauses or resumes a schedule. It keeps its snapshots and backups.
     ChangeSchedule(args: schedule::ChangeSchedule) => change_schedule(args), since SCHEDULE_CONTROLS;
+    /// Lets a schedule from a restored catalogue delete again what its retention does not keep.
+    ConfirmRetention {
+        /// Schedule name.
+        name: String,
+    } => confirm_retention(name), since PROTECTION;
     /// Starts a run of a schedule on request, even if the schedule is paused.
     RequestScheduleRun(args: schedule::StartScheduleRun)
         => start_schedule_run(args, true), since SCHEDULE_CONTROLS;
@@ -559,6 +567,11 @@ commands! {
         /// The time that the leader has counted.
         seconds: u64,
     } => age_trash(*seconds), since TRASH;
+    /// Forgets that a schedule has backed up a volume of this name.
+    AcceptNoBackups {
+        /// Volume name.
+        name: String,
+    } => accept_no_backups(name), since PROTECTION;
     /// Renames a detached volume.
     RenameVolume(args: volume::NameVolume) => rename_volume(args), since TRASH;
     /// Records a volume's desired number of replicas. Other commands add and remove the replicas.

@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = POOL_DISKS;
+pub const NEWEST: u32 = PROTECTION;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -82,6 +82,9 @@ pub const INTEGRATIONS: u32 = 21;
 pub const ADOPTED_KEYS: u32 = 22;
 /// A pool has an identity, and a thin pool can be extended.
 pub const POOL_DISKS: u32 = 23;
+/// The names that have had scheduled backups are recorded, a retention can be confirmed, and a move can replace another
+/// replica. A mirror's own snapshots do not count for a quota.
+pub const PROTECTION: u32 = 24;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

@@ -13,6 +13,8 @@ const CONTROLLERS_INTERVAL_MS = 60000;
 let latestRequest = 0;
 let lastRefresh = new Date();
 let typingTimer = 0;
+/** Counts the changes of an action's form, so that only the preview of the last one enables its button. */
+let edits = 0;
 let isSubmitting = false;
 /** The session has ended while a form is open. */
 let isLoggedOut = false;
@@ -203,12 +205,21 @@ function values(form) {
   return new URLSearchParams(pairs.filter(([, value]) => value !== ""));
 }
 
+/**
+ * Disables the button of an action while its preview shows other values than the form.
+ * @param {boolean} isOutdated
+ */
+function showOutdated(isOutdated) {
+  document.querySelector("form.action button.primary")?.toggleAttribute("disabled", isOutdated);
+}
+
 /** @param {HTMLFormElement} form */
 async function applyInput(form) {
   if (form.classList.contains("filters")) {
     history.replaceState(null, "", `?${values(form)}`);
     await refresh();
   } else if (form.classList.contains("action")) {
+    const edit = edits;
     if (isLoggedOut) await resumeForm();
     const body = values(form);
     body.set("intent", "preview");
@@ -219,6 +230,8 @@ async function applyInput(form) {
     } else if (result !== null) {
       document.getElementById("preview")?.replaceChildren("No preview: the cluster cannot be reached.");
     }
+    // Without a new preview, the form stays bound to the old one, and the controller compares them.
+    if (edit === edits) showOutdated(false);
   }
 }
 
@@ -258,6 +271,8 @@ document.addEventListener("input", ({ target }) => {
   showSelection();
   const form = target instanceof HTMLElement && target.id !== "confirm" ? target.closest("form") : null;
   if (!form || form.hasAttribute("data-static")) return;
+  edits += 1;
+  showOutdated(form.classList.contains("action"));
   clearTimeout(typingTimer);
   typingTimer = setTimeout(() => void applyInput(form), TYPING_DELAY_MS);
 });

@@ -52,6 +52,22 @@ async function classesAndTenants(page) {
   }
 }
 
+/** The button waits for the preview of what was typed last. */
+async function staleCount(page) {
+  await follow(page, "Set replica count");
+  await fill(page, { Replicas: "2" });
+  await sees(page, "#preview", "only 2 of its 3");
+  let release;
+  const held = new Promise((resolve) => (release = resolve));
+  await page.route("**/actions/volume-replicas", (route) => held.then(() => route.continue()), { times: 1 });
+  await fill(page, { Replicas: "1" });
+  assert.ok(await page.locator("form.action button.primary").isDisabled());
+  release();
+  await sees(page, "#preview", "only 1 of its 3");
+  await page.locator("form.action button.primary:enabled").waitFor();
+  await follow(page, "Cancel");
+}
+
 async function volume(page) {
   shell("storctl volume create db1 16Mi && storctl volume set db1 --property a=1,b=2,c=3");
   await page.goto("/ui/volumes/db1");
@@ -71,6 +87,7 @@ async function volume(page) {
   await edit(page, "Set replica count", { shows: { Replicas: "2" }, enter: { Replicas: "3" } });
   await sees(page, ".below", /(in sync.*){3}/s);
   await inspect(page, "edit-volume");
+  await staleCount(page);
   await edit(page, "Set checksums", { shows: { Checksums: "on" }, enter: { Checksums: "off" } });
   await sees(page, "dl", /Checksums\s*off/);
   shell("storctl snapshot create db1@last");

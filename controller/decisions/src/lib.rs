@@ -14,6 +14,7 @@ pub mod observed;
 pub mod offline_use;
 pub mod placement;
 pub mod policy;
+pub mod protection;
 pub mod recovery;
 #[cfg(test)]
 mod samples;

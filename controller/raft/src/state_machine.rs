@@ -5,12 +5,12 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use sqlx::{Connection, SqliteConnection};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use crate::Application;
 use crate::applied_state::{self, Applied};
@@ -31,15 +31,22 @@ const MAX_BATCH_ENTRIES: usize = 512;
 const LARGE_CATALOGUE_BYTES: u64 = 16 << 20;
 const SNAPSHOT_BYTES_PER_ENTRY: u64 = 4 << 10;
 
-/// The state machine. It is the only writer of the catalogue.
+/// The only connection that writes the catalogue. A rehearsal borrows it between two batches.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    pub(crate) conn: Mutex<WriteConnection>,
+    /// Declared after `conn`, so that it is released after the catalogue is closed.
+    _shutdown_guard: ShutdownGuard,
+}
+
+/// The state machine. Only it commits changes of the catalogue.
 #[derive(Debug)]
 pub(crate) struct StateMachine<A> {
-    conn: WriteConnection,
+    writer: Arc<Writer>,
     catalogue: PathBuf,
     snapshots: Arc<SnapshotStore>,
     applied: Applied,
     applied_index: watch::Sender<u64>,
-    /// Declared after `conn`, so that it is released after the catalogue is closed.
     shutdown_guard: ShutdownGuard,
     _application: std::marker::PhantomData<fn() -> A>,
 }
@@ -57,7 +64,10 @@ impl<A: Application> StateMachine<A> {
     ) -> Self {
         let announce = watch::Sender::new(applied.index());
         Self {
-            conn,
+            writer: Arc::new(Writer {
+                conn: Mutex::new(conn),
+                _shutdown_guard: guard.clone(),
+            }),
             catalogue,
             snapshots,
             applied,
@@ -72,11 +82,15 @@ impl<A: Application> StateMachine<A> {
         self.applied_index.subscribe()
     }
 
+    pub(crate) fn writer(&self) -> Weak<Writer> {
+        Arc::downgrade(&self.writer)
+    }
+
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
         let mut replies: Vec<PendingReply> = Vec::with_capacity(batch.len());
         let mut after = self.applied.clone();
-        let mut transaction = self
-            .conn
+        let mut conn = self.writer.conn.lock().await;
+        let mut transaction = conn
             .begin_with("BEGIN IMMEDIATE")
             .await
             .or_fatal("starting a transaction to apply entries")?;
@@ -119,10 +133,11 @@ impl<A: Application> StateMachine<A> {
     }
 
     async fn install(&mut self, meta: &SnapshotMeta, snapshot: &SnapshotFile) -> Result<(), io::Error> {
-        install(&mut self.conn, &snapshot.path)
+        let mut conn = self.writer.conn.lock().await;
+        install(&mut conn, &snapshot.path)
             .await
             .or_fatal("installing a snapshot")?;
-        self.applied = applied_state::load(&mut self.conn)
+        self.applied = applied_state::load(&mut conn)
             .await
             .or_fatal("reading the applied state from the installed snapshot")?;
         if self.applied.last != meta.last_log_id {

@@ -9,7 +9,7 @@ use axum::http::{Extensions, Method, Request, StatusCode, header};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 use stor_api::calls::Call;
-use stor_api::objects::Page;
+use stor_api::objects::{CONFIRMED_HEADER, Page};
 use stor_api::problem::Problem;
 use stor_raft::{Header, HttpResponse};
 use tokio::sync::SemaphorePermit;
@@ -104,7 +104,10 @@ impl Api {
     }
 
     async fn send_with<R>(&self, request: Builder, mut call: Call<R>) -> Result<R> {
-        let request = request.method(&call.method).uri(&call.path);
+        let mut request = request.method(&call.method).uri(&call.path);
+        if let Some(ids) = call.confirmation() {
+            request = request.header(CONFIRMED_HEADER, ids);
+        }
         let response = self.exchange(request, call.body.take()).await?;
         call.decode(&response)
             .map_err(|error| problem(502, format!("cannot decode the API's response: {error}")))

@@ -12,6 +12,7 @@
 
 mod auth;
 mod backup_coverage;
+mod changes;
 mod extract;
 mod handlers;
 pub mod in_process;
@@ -29,7 +30,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::Uri;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{any, post};
 use stor_cluster::cluster::Cluster;
 use tokio::runtime::Handle;
@@ -61,6 +62,7 @@ fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
     let (router, _, operations) = leader_routes(None).into_parts();
     let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, operations);
     router
+        .route_layer(from_fn(changes::supervise))
         .route_layer(from_fn_with_state(authorizer, authorize::check))
         .route(
             handlers::backup::PEER_PATH,

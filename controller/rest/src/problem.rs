@@ -109,20 +109,6 @@ impl Failure {
         self
     }
 
-    /// Converts an error that occurred while reading the result of a committed change.
-    ///
-    /// A "no leader" error would suggest that the change was not applied, and a retry with the same
-    /// `If-Match` would then fail because of the change itself. Such an error is therefore reported as an
-    /// unknown outcome.
-    pub(super) fn after_change(self) -> Self {
-        match self.outcome {
-            Some(Outcome::NotDone) => Self::outcome_unknown(
-                "The change was applied, but the leader was lost before it could return the result.",
-            ),
-            Some(Outcome::Unknown) | None => self,
-        }
-    }
-
     /// Reports a revision mismatch as a conflict. The status 412 is for the `If-Match` header, and not for a
     /// revision in the body.
     pub(super) fn without_precondition(mut self) -> Self {
@@ -332,6 +318,7 @@ impl From<OperationError> for Failure {
                 explained(StatusCode::CONFLICT, "not-ready", explanation)
             }
             OperationError::Conflict(explanation) => explained(StatusCode::CONFLICT, "state", explanation),
+            OperationError::Coded(code, explanation) => explained(StatusCode::CONFLICT, code, explanation),
             OperationError::Attach(obstacle, explanation) => {
                 let code = match obstacle {
                     AttachObstacle::NotReady => "not-ready",
@@ -461,7 +448,7 @@ impl From<Rejected> for Failure {
                 "Not all nodes that may hold newer data have reported.",
             ),
             Rejected::PlacementStale { .. } => Self::conflict("busy", title)
-                .remedy("retry the request: other replicas were placed concurrently"),
+                .remedy("retry the request: other changes were made at the same time"),
             Rejected::View {
                 rejection: Rejection::Attached { node },
                 ..

@@ -5,10 +5,10 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use stor_api::objects::{ConsequenceKind, Page, PlanDetails};
+use stor_api::objects::{Page, PlanDetails};
 use stor_catalogue::{Action, Outcome};
-use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::consequences;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::{Done, Draft, submit};
 use stor_raft::HttpResponse;
 
 use super::extract::{ListParams, MutationOptions};
@@ -80,26 +80,18 @@ pub(super) fn plan(steps: Vec<String>) -> Response {
     dry_run(&PlanDetails::new(steps, Vec::new()))
 }
 
-/// Returns the plan of a dry run in which the catalogue has accepted an action with an outcome.
-pub(super) async fn plan_of(
-    view: &mut ReadView,
-    change: (&Action, &Outcome),
-    steps: Vec<String>,
-) -> HandlerResult {
-    let plan = PlanDetails::new(steps, Vec::new());
-    Ok(dry_run(&consequences::complete(view, change, plan).await?))
+/// Returns the plan of a dry run, or else the response that `respond` builds.
+pub(super) async fn finish<F>(done: Done, respond: impl FnOnce(Outcome) -> F) -> HandlerResult
+where
+    F: Future<Output = HandlerResult>,
+{
+    match done {
+        Done::Planned(plan) => Ok(dry_run(&plan)),
+        Done::Applied(outcome) => respond(outcome).await,
+    }
 }
 
-/// Returns the plan of a dry run that gives up data in a way that only its handler can tell.
-pub(super) fn plan_with_loss(steps: Vec<String>, loss: Option<String>) -> Response {
-    let mut plan = PlanDetails::new(steps, Vec::new());
-    plan.consequences
-        .extend(loss.map(|message| ConsequenceKind::DeletesData.because(message)));
-    dry_run(&plan)
-}
-
-/// Proposes `action` and returns the response that `respond` builds. For a dry run, only checks the action
-/// and returns `step` as the plan.
+/// Makes the change of one command, which `step` describes, and returns like [`finish`].
 pub(super) async fn change<F>(
     ctx: &Context,
     options: MutationOptions,
@@ -110,18 +102,11 @@ pub(super) async fn change<F>(
 where
     F: Future<Output = HandlerResult>,
 {
-    if !options.dry_run {
-        let response = respond(ctx.propose(action).await??).await;
-        return response.map_err(Failure::after_change);
-    }
-    plan_change(ctx, action, step).await
-}
-
-/// The part of [`change`] that is compiled only once.
-async fn plan_change(ctx: &Context, action: Action, step: String) -> HandlerResult {
-    let mut view = ctx.read_view().await?;
-    let outcome = view.check(&action).await??;
-    plan_of(&mut view, (&action, &outcome), vec![step]).await
+    finish(
+        submit(ctx, options.into(), Draft::new(action, vec![step])).await?,
+        respond,
+    )
+    .await
 }
 
 /// Converts a response from its forwarding format to an HTTP response.

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 
 use axum::Router;
-use axum::response::IntoResponse;
 
-use super::problem::{Failure, OUTCOME_HEADER, Outcome};
 use super::{LEADER_PATHS, entry_routes, leader_routes};
 
 /// Returns the paths of a router. axum exposes them only in its `Debug` output; if that changes, the
@@ -20,27 +18,6 @@ fn paths<S>(router: &Router<S>) -> BTreeSet<String> {
         .filter(|part| part.starts_with('/'))
         .map(str::to_owned)
         .collect()
-}
-
-/// A conditional change that was applied must not be retried, because the retry would fail its precondition.
-#[test]
-fn error_after_a_change_reports_an_unknown_outcome() {
-    let classify = |failure: Failure| {
-        let response = failure.into_response();
-        let value = response
-            .headers()
-            .get(OUTCOME_HEADER)
-            .map(|value| value.as_bytes().to_vec());
-        let outcome = value.and_then(|value| Outcome::from_bytes(&value));
-        (response.status().as_u16(), outcome)
-    };
-    assert_eq!(classify(Failure::no_leader()), (503, Some(Outcome::NotDone)));
-    // A 503 would promise the client that nothing was changed.
-    assert_eq!(
-        classify(Failure::no_leader().after_change()),
-        (504, Some(Outcome::Unknown))
-    );
-    assert_eq!(classify(Failure::part_not_found("x").after_change()), (404, None));
 }
 
 #[test]

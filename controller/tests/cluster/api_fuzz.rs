@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use reqwest::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use stor_api::client::Client;
-use stor_api::objects::{ClassSpec, VolumeState};
+use stor_api::objects::{CONFIRMED_HEADER, ClassSpec, VolumeState};
 use stor_api::problem::Problem;
 use stor_api::transfer::ImportRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -78,6 +78,10 @@ async fn send(http: &reqwest::Client, url: &str, request: &Request) -> (StatusCo
     let mut builder = http.request(method.clone(), format!("{url}{}", request.path));
     if let Some(tag) = request.if_match {
         builder = builder.header("if-match", tag);
+    }
+    // A confirmation makes the controller plan the request first.
+    if request.path.len().is_multiple_of(4) {
+        builder = builder.header(CONFIRMED_HEADER, "none");
     }
     let response: Response = match builder.body(request.body.clone()).send().await {
         Ok(response) => response,

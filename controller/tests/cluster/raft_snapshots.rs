@@ -160,6 +160,7 @@ fn action(random: &mut Random, index: u64) -> Action {
         },
         // Rare, because a new timeline locks all volumes.
         14 if random.below(4) == 0 => Action::BeginTimeline(NewTimeline {
+            holds_requests: true,
             id: Uuid::from_u128(u128::from(index)),
             backup_index: index,
             backup_at: "t".into(),

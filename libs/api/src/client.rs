@@ -14,7 +14,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use reqwest::header::CONTENT_TYPE;
@@ -96,6 +96,7 @@ pub struct Client {
     endpoints: Vec<Endpoint>,
     /// The index of the endpoint that responded last.
     last_responder: Arc<AtomicUsize>,
+    has_repeated: Arc<AtomicBool>,
     timeout: Duration,
 }
 
@@ -145,6 +146,7 @@ impl Client {
             urls: Vec::new(),
             endpoints: Vec::new(),
             last_responder: Arc::default(),
+            has_repeated: Arc::default(),
             timeout: options.timeout,
         };
         for raw_url in options.urls.iter().flat_map(|url| endpoint::candidates(url)) {
@@ -178,6 +180,7 @@ impl Client {
             urls: vec![url.clone()],
             endpoints: vec![endpoint.clone()],
             last_responder: Arc::default(),
+            has_repeated: Arc::default(),
             timeout: self.timeout,
         };
         self.urls_and_endpoints().map(single).collect()
@@ -244,9 +247,19 @@ impl Client {
         })
     }
 
+    /// Whether a request was sent again after an attempt whose outcome is unknown. A refusal may then be caused by that
+    /// attempt.
+    pub fn has_repeated_a_request(&self) -> bool {
+        self.has_repeated.load(Ordering::Relaxed)
+    }
+
     /// Sends a call from [`crate::calls`]. Cancel-safe: every call is safe to repeat.
     pub async fn send<R>(&self, mut call: Call<R>) -> Result<R, Error> {
-        match self.call(&call.method, &call.path, call.body.take()).await {
+        let body = call.body.take().map(|body| ("application/json", body));
+        match self
+            .call_from(0, &call.method, &call.path, body, call.confirmation())
+            .await
+        {
             Ok(response) => call.decode(&response.content).map_err(|source| Error::Answer {
                 path: call.path,
                 source,
@@ -267,7 +280,7 @@ impl Client {
         path: &str,
         body: Option<Vec<u8>>,
     ) -> Result<Response, Error> {
-        self.call_from(0, method, path, body.map(|body| ("application/json", body)))
+        self.call_from(0, method, path, body.map(|body| ("application/json", body)), None)
             .await
     }
 
@@ -278,6 +291,7 @@ impl Client {
         method: &reqwest::Method,
         path: &str,
         body: Option<(&'static str, Vec<u8>)>,
+        confirmation: Option<&str>,
     ) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         let mut tried: Vec<Tried> = Vec::new();
@@ -297,7 +311,16 @@ impl Client {
                 } else {
                     remaining
                 };
-                match Self::attempt(endpoint, method, path, body.clone(), attempt_timeout).await {
+                match Self::attempt(
+                    endpoint,
+                    method,
+                    path,
+                    body.clone(),
+                    confirmation,
+                    attempt_timeout,
+                )
+                .await
+                {
                     Ok(response) if matches!(response.status, 503 | 504) => {
                         // 504: the request was forwarded and its outcome is unknown.
                         ambiguous |= response.status == 504;
@@ -305,6 +328,7 @@ impl Client {
                     }
                     Ok(response) => {
                         self.last_responder.store(index, Ordering::Relaxed);
+                        self.has_repeated.fetch_or(ambiguous, Ordering::Relaxed);
                         return response.check(ambiguous);
                     }
                     Err(AttemptError { error, sent }) => {
@@ -330,11 +354,15 @@ impl Client {
         method: &reqwest::Method,
         path: &str,
         body: Option<(&'static str, Vec<u8>)>,
+        confirmation: Option<&str>,
         timeout: Duration,
     ) -> Result<Response, AttemptError> {
         let mut request = endpoint.request(method.clone(), path).timeout(timeout);
         if let Some((content_type, body)) = body {
             request = request.header(CONTENT_TYPE, content_type).body(body);
+        }
+        if let Some(ids) = confirmation {
+            request = request.header(crate::objects::CONFIRMED_HEADER, ids);
         }
         let mut response = request.send().await.map_err(AttemptError::from)?;
         let status = response.status().as_u16();

@@ -61,7 +61,7 @@ pub use node::{
     Transport,
 };
 pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacle};
-pub use plan::{Consequence, ConsequenceKind, PlanDetails};
+pub use plan::{CONFIRMED_HEADER, Consequence, ConsequenceKind, PLAN_CHANGED, PlanDetails};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{

@@ -1,5 +1,6 @@
 //! The operations on a repository.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -310,7 +311,26 @@ impl Repository {
         progress: &Arc<Progress>,
     ) -> Result<()> {
         let volume = self.volume(record.description.volume_id, progress);
-        Box::pin(restore::read(volume, record, reader, Destination::New(sink))).await
+        Box::pin(restore::read(volume, record, reader, Destination::New(sink)))
+            .await
+            .map(drop)
+    }
+
+    /// Like [`Self::restore`], but leaves out what is damaged, and returns those byte ranges.
+    pub async fn salvage(
+        &self,
+        record: &Record,
+        sink: Arc<dyn Sink>,
+        progress: &Arc<Progress>,
+    ) -> Result<Vec<Range<u64>>> {
+        let volume = self.volume(record.description.volume_id, progress);
+        Box::pin(restore::read(
+            volume,
+            record,
+            Uuid::new_v4(),
+            Destination::Salvage(sink),
+        ))
+        .await
     }
 
     /// Makes all of `target` equal to a backup, and downloads only the chunks that differ. The caller flushes
@@ -324,7 +344,9 @@ impl Repository {
     ) -> Result<()> {
         let volume = self.volume(task.record.description.volume_id, progress);
         let destination = Destination::Existing(Arc::new(InPlace::new(&volume, task, target).await?));
-        Box::pin(restore::read(volume, &task.record, reader, destination)).await
+        Box::pin(restore::read(volume, &task.record, reader, destination))
+            .await
+            .map(drop)
     }
 
     /// Downloads and checks all data of a backup. The next backup repairs the damage that this finds.
@@ -337,6 +359,7 @@ impl Repository {
             Destination::Nowhere,
         ))
         .await
+        .map(drop)
     }
 
     /// Deletes backups of one volume, finished or not, and then the data that nothing else needs. Each backup

@@ -23,9 +23,17 @@ pub fn age(time: Timestamp, now: Timestamp) -> Option<u64> {
     u64::try_from(seconds).ok().or(is_near.then_some(0))
 }
 
-/// Parses a duration. A number without a unit counts in `unit`. Letter case is ignored, so `1M` is a minute.
+/// Parses a duration. A number without a unit counts in `unit`. Letter case is ignored, except that the unit `M` is
+/// refused: it means a month in systemd and in many backup tools.
 pub fn parse(text: &str, unit: Duration) -> Result<Duration, InvalidValue> {
     let lower = text.trim().to_ascii_lowercase();
+    // ISO 8601 tells the two apart by their position.
+    if !lower.starts_with('p') && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(InvalidValue::new(
+            text,
+            "could mean minutes or months; write m for minutes, or days such as 30d",
+        ));
+    }
     let invalid = || InvalidValue::new(text, "is not a duration; examples: 500ms, 30s, 1m30s, 1.5h, 7d");
     let scaled = |number: &str, unit: Duration| {
         let number: f64 = number.trim_end().parse().ok()?;
@@ -139,7 +147,8 @@ mod tests {
             ("0", 0),
             ("500ms", 500),
             ("5m", 300_000),
-            ("5M", 300_000),
+            ("5MIN", 300_000),
+            ("PT5M", 300_000),
             ("5min", 300_000),
             (" 5 minutes ", 300_000),
             ("1m30s", 90_000),
@@ -156,7 +165,9 @@ mod tests {
 
     #[test]
     fn negative_and_calendar_durations_are_rejected() {
-        for text in ["", ".", "s", "d", "-1s", "1h ago", "1mo", "1y", "soon", "1e400"] {
+        for text in [
+            "", ".", "s", "d", "-1s", "1h ago", "1mo", "1M", "1h 5 M", "P1M", "1y", "soon", "1e400",
+        ] {
             assert!(parse(text, SECOND).is_err(), "{text}");
         }
     }

@@ -329,3 +329,43 @@ fn satellites_reject_controllers_from_before_the_restore() -> anyhow::Result<()>
         Ok(())
     })
 }
+
+#[test]
+fn restored_schedule_prunes_nothing_until_its_retention_is_confirmed() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        let backup = cluster.scratch().join("catalogue.backup");
+        for line in [
+            "volume create db1 4Mi",
+            &format!("remote create r file://{}/remote", cluster.scratch().display()),
+            "schedule create h --cron @yearly --keep 1 --remote r --volume db1",
+            &format!("controller backup {}", backup.display()),
+            "schedule set h --keep 30",
+            "schedule run h",
+            "schedule run h",
+        ] {
+            cluster.storctl_line(line)?;
+        }
+        cluster.kill(&CONTROLLERS)?;
+        restore(cluster, &backup)?;
+        wait_check(cluster, "RETENTION_UNCONFIRMED", "schedule/h")?;
+        wait::until(wait::LONG, "the volume is adopted", || {
+            Ok(adopt(cluster, "db1").is_ok())
+        })?;
+        let count = || anyhow::Ok(cluster.storctl_line("backup list -o name")?.lines().count());
+        // A run ends with its pruning, so the second run proves that the first has deleted nothing.
+        cluster.storctl_line("schedule run h")?;
+        cluster.storctl_line("schedule run h")?;
+        ensure!(count()? == 4);
+        ensure!(
+            cluster
+                .storctl_exits("schedule set h --keep 1 --dry-run", 0)?
+                .contains("delete the others")
+        );
+        cluster.storctl_line("schedule set h --keep 1 --yes")?;
+        cluster.storctl_line("schedule run h")?;
+        wait::until(wait::LONG, "the backups are pruned", || Ok(count()? == 1))?;
+        // The snapshots of the lost runs are unknown to the catalogue.
+        cluster.skip_orphan_check();
+        Ok(())
+    })
+}

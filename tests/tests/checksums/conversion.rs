@@ -97,7 +97,7 @@ fn detached_conversion_waits_for_an_absent_replica_and_for_a_mismatch() -> anyho
         })?;
         cluster.start_again(&["s2"])?;
         volume.wait_checksums("waits for a choice", |status| status.reason.contains("--prefer"))?;
-        cluster.storctl_line("volume scrub db1 --prefer s1 --wait")?;
+        cluster.storctl_line("volume scrub db1 --prefer s1 --yes --wait")?;
         cluster.storctl_line("volume set db1 --checksums on --wait")?;
         wait::until(wait::LONG, "the engine has exited", || {
             Ok(volume.engines("s1")?.is_empty() && volume.engines("s2")?.is_empty())

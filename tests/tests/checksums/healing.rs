@@ -47,7 +47,7 @@ fn clone_and_roll_back(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<
     for line in [
         "volume clone db1 copy",
         "snapshot create db1@both",
-        "volume scrub db1 --prefer s2 --wait",
+        "volume scrub db1 --prefer s2 --yes --wait",
         "volume scrub db1 --acknowledge",
         "volume detach db1",
         "snapshot rollback db1@both --yes",

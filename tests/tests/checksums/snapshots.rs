@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use stor_api::objects::NodeState;
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
@@ -288,5 +289,20 @@ fn a_snapshot_of_unconfirmed_regions_is_not_confirmed_by_its_own_copy() -> anyho
         let (status, summary, _) = cluster.storctl(&["volume", "scrub", "db1", "--wait"])?;
         ensure!(status != 0 || summary.contains("not fully verified"), "{summary}");
         Ok(())
+    })
+}
+
+#[test]
+fn a_rollback_waits_for_the_good_copy_of_a_sector() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let (content, [first, _]) = with_snapshot(cluster)?;
+        flip(&first, 2)?;
+        cluster.kill(&["s2"])?;
+        cluster.wait_node("s2", NodeState::Offline)?;
+        cluster.storctl_line("snapshot rollback db1@a --yes --no-wait")?;
+        wait_reported(cluster, "SNAPSHOT_DAMAGED", "snapshot/db1@a", true)?;
+        cluster.start_again(&["s2"])?;
+        cluster.storctl_line("wait volume db1 --for state=healthy")?;
+        check_replicas(cluster, "db1", content)
     })
 }

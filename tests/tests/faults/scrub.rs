@@ -310,12 +310,13 @@ fn two_differing_replicas_are_kept_until_operator_prefers_one() -> anyhow::Resul
 
         check_moves_are_blocked(cluster)?;
 
-        let (status, _, stderr) = cluster.storctl(&[&scrub[..], &["--prefer", "s3"]].concat())?;
+        let (status, _, stderr) = cluster.storctl(&[&scrub[..], &["--prefer", "s3", "--yes"]].concat())?;
         ensure!(
             status != 0 && stderr.contains("has no in-sync replica"),
             "{stderr}"
         );
-        let (status, stdout, stderr) = cluster.storctl(&[&scrub[..], &["--prefer", "s1"]].concat())?;
+        let (status, stdout, stderr) =
+            cluster.storctl(&[&scrub[..], &["--prefer", "s1", "--yes"]].concat())?;
         ensure!(status == 0, "{stdout}{stderr}");
         println!("{stdout}");
         let repaired = scrub_of(volume)?;

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::site::{SCHEDULE, with_one};
+use super::site::{Pools, SCHEDULE, with_one, with_two};
 use crate::backups::{MIB, fill};
 
 #[test]
@@ -39,5 +39,47 @@ fn edited_schedule_prunes_its_earlier_backups_and_verifies() -> anyhow::Result<(
         ensure!(site.relay.take_bytes() > 4 * MIB, "the backup was not a full one");
         site.wait_list("backup list", &[&third, &fourth])?;
         site.wait_list("snapshot list", &[&fourth])
+    })
+}
+
+#[test]
+fn snapshots_of_a_mirror_do_not_fill_the_quota_that_a_schedule_needs() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        for site in [a, b] {
+            site.ok("tenant create t --snapshots 2")?;
+            site.ok("remote grant offsite t")?;
+        }
+        a.ok("volume create db1 8Mi --tenant t")?;
+        a.ok(&format!("{SCHEDULE} --keep 8 --volume db1"))?;
+        a.run_schedule("db1")?;
+        b.ok("mirror create db1 --source db1")?;
+        for (from, to) in [(a, b), (b, a)] {
+            from.ok("mirror demote db1")?;
+            to.ok("mirror promote db1")?;
+            wait::until(wait::LONG, "the promotion is announced", || {
+                let last = to.details("db1")?.last_backup;
+                let is_announced = last.is_some_and(|backup| backup.name.starts_with("promoted-"));
+                Ok(is_announced && !to.ok("snapshot list")?.contains("promoted-"))
+            })?;
+            to.run_schedule("db1")?;
+        }
+        a.run_schedule("db1").map(drop)
+    })
+}
+
+#[test]
+fn standby_in_the_trash_is_named_with_a_remedy_that_works() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        for site in [a, b] {
+            site.ok("class create gold --keep-deleted 7d")?;
+        }
+        a.ok("volume create db1 8Mi --class gold")?;
+        a.ok("backup create db1")?;
+        b.ok("mirror create db1 --source db1")?;
+        b.ok("mirror delete db1 --yes")?;
+        b.ok("volume delete db1 --snapshots --yes")?;
+        b.refused("mirror create db1 --source db1", "volume purge")?;
+        b.ok("volume purge db1 --yes")?;
+        b.ok("mirror create db1 --source db1").map(drop)
     })
 }

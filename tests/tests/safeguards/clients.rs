@@ -1,8 +1,8 @@
 //! Each risky change gets the same verdict from REST, `storctl`, the console and `apply`.
 
 use std::fs;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::io::{Read as _, Write as _};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::ConsequenceKind::{
@@ -177,16 +177,20 @@ impl Console<'_> {
     }
 }
 
-/// Runs `storctl` at a terminal, where the user types `answer`. Returns the exit status and the screen.
-fn at_terminal(cluster: &Cluster, line: &str, answer: &str) -> anyhow::Result<(i32, String)> {
-    let mut child = Command::new("script")
+/// Starts `storctl` at a terminal.
+fn terminal(cluster: &Cluster, line: &str) -> anyhow::Result<Child> {
+    Ok(Command::new("script")
         .args(["--quiet", "--return", "--command"])
         .arg(format!("{} {line}", cluster.program("storctl").display()))
         .arg("/dev/null")
         .env("STOR_URL", cluster.client().urls().join(","))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .spawn()?;
+        .spawn()?)
+}
+
+/// Types `answer`. Returns the exit status and the screen.
+fn answer(mut child: Child, answer: &str) -> anyhow::Result<(i32, String)> {
     let mut keyboard = child.stdin.take().context("no standard input")?;
     writeln!(keyboard, "{answer}")?;
     let output = child.wait_with_output()?;
@@ -227,7 +231,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
     let line = change.storctl.trim_end_matches(" --yes");
     let planned: PlanDetails = serde_json::from_value(json(cluster, &format!("{line} --dry-run"))?)?;
     ensure!(planned.consequences == plan.consequences, "storctl: {planned:?}");
-    let (status, screen) = at_terminal(cluster, line, "n")?;
+    let (status, screen) = answer(terminal(cluster, line)?, "n")?;
     ensure!(
         status == 1 && screen.contains(message) && screen.contains("[y/N]"),
         "storctl: {status} {screen}"
@@ -262,7 +266,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
                 error,
             )
         }
-        1 => at_terminal(cluster, line, "y").map(|(status, screen)| (status == 0, screen))?,
+        1 => answer(terminal(cluster, line)?, "y").map(|(status, screen)| (status == 0, screen))?,
         2 if !change.file.is_empty() => {
             let (status, output) = with_file(cluster, &format!("apply --allow {word}"), change.file)?;
             (status == 0 && output.contains(message), output)
@@ -304,5 +308,45 @@ fn every_client_gives_the_same_verdict() -> anyhow::Result<()> {
             "{status} {page}"
         );
         cluster.wait_healthy()
+    })
+}
+
+#[test]
+fn a_confirmation_holds_only_for_the_plan_that_was_shown() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        run_all(cluster, "volume create a 4Mi --replicas 3\nvolume create b 4Mi")?;
+        let console = Console(cluster);
+        console.log_in()?;
+        let submit = |fields: &[&str]| {
+            let form = ["volume=a", "was.replicas=3", "confirm=a"];
+            let (status, page) = console.submit("volume-replicas", &[&form, fields].concat())?;
+            let (_, rest) = page.split_once(r#"name="confirmed" value=""#).unwrap_or_default();
+            let confirmed = format!("confirmed={}", rest.split('"').next().unwrap_or_default());
+            anyhow::Ok((status, page, confirmed))
+        };
+        let (.., for_two) = submit(&["replicas=2", "intent=preview"])?;
+        let (status, page, for_one) = submit(&["replicas=1", &for_two])?;
+        ensure!(
+            status == 409 && page.contains("only 1 of its 3"),
+            "{status} {page}"
+        );
+        ensure!(json(cluster, "volume describe a")?["replicas"][2]["leaving"] != true);
+        ensure!(submit(&["replicas=1", &for_one])?.0 < 400);
+
+        // While the question is open, another volume gets the name.
+        let mut child = terminal(cluster, "volume delete b")?;
+        let (mut screen, output) = (Vec::new(), child.stdout.as_mut().context("no output")?);
+        while !screen.ends_with(b"[y/N]") {
+            let mut byte = [0];
+            output.read_exact(&mut byte)?;
+            screen.extend(byte);
+        }
+        run_all(cluster, "volume rename b old\nvolume create b 4Mi")?;
+        let (status, screen) = answer(child, "y")?;
+        ensure!(
+            status == 4 && screen.contains("not confirmed"),
+            "{status} {screen}"
+        );
+        run_all(cluster, "volume describe b\nvolume describe old")
     })
 }

@@ -4,7 +4,9 @@
 
 mod apply;
 mod clients;
+mod lost_leader;
 mod names;
+mod protection;
 mod trash;
 
 use serde_json::Value;

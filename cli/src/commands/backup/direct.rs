@@ -1,5 +1,6 @@
 //! `backup export` and `backup list --from`, which read a remote from this machine and use no cluster.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -55,6 +56,9 @@ pub(crate) struct ExportArgs {
     /// Replace the file if it exists
     #[arg(long)]
     force: bool,
+    /// If the backup is damaged, write its intact parts, list the rest, and exit with 1
+    #[arg(long)]
+    partial: bool,
 }
 
 /// The result of an export, as printed.
@@ -63,6 +67,9 @@ struct Exported {
     file: PathBuf,
     #[serde(flatten)]
     backup: Backup,
+    /// The byte ranges that `--partial` has left out. They read as zeros.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<Range<u64>>,
 }
 
 /// Runs a subcommand for which [`BackupVerb::needs_no_cluster`] is true.
@@ -227,17 +234,13 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
             Some(cipher) => Arc::new(DecryptingSink { file: sink, cipher }),
             None => Arc::new(sink),
         };
-        download(
-            &repository,
-            &record,
-            sink,
-            Progress::new(out.format, &format!("export of {name}")),
-        )
-        .await?;
+        let display = Progress::new(out.format, &format!("export of {name}"));
+        let missing = download(&repository, &record, sink, args.partial, display).await?;
         let synced = tokio::task::spawn_blocking(move || file.sync_all()).await;
         synced
             .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| write_failure(path, &error))
+            .map_err(|error| write_failure(path, &error))?;
+        Ok(missing)
     };
     let interrupted = || {
         Err(Failure::failed(format!(
@@ -245,7 +248,7 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
             path.display()
         )))
     };
-    tokio::select! {
+    let missing = tokio::select! {
         result = write => result,
         _ = interrupt.recv() => interrupted(),
         _ = terminate.recv() => interrupted(),
@@ -254,13 +257,28 @@ async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), F
     let exported = Exported {
         file: path.clone(),
         backup: to_object(&settings.url, entry),
+        missing,
     };
-    out.object(&exported, |_| {
-        format!(
+    out.object(&exported, |exported| {
+        let mut text = format!(
             "backup {name} written to {}: {size}, with {data} of data\n",
             path.display()
-        )
-    })
+        );
+        for range in &exported.missing {
+            let length = size::format(range.end - range.start);
+            text.extend([format!("missing: {length} at offset {}\n", range.start)]);
+        }
+        text
+    })?;
+    match exported.missing.iter().map(|range| range.end - range.start).sum() {
+        0 => Ok(()),
+        bytes => Err(Failure::failed(format!(
+            "backup {name} is damaged, so the image lacks {}",
+            size::format(bytes)
+        ))
+        .detail("The listed ranges read as zeros.")
+        .help("import the image with `storctl volume import`, and check its filesystem before you use it")),
+    }
 }
 
 /// Returns the cipher that decrypts a backup, if a key file was given.
@@ -294,10 +312,19 @@ async fn download(
     repository: &Repository,
     record: &Record,
     sink: Arc<dyn Sink>,
+    is_partial: bool,
     mut display: Progress,
-) -> Result<(), Failure> {
+) -> Result<Vec<Range<u64>>, Failure> {
     let progress = Arc::new(stor_backup::Progress::default());
-    let mut restore = pin!(repository.restore(record, Uuid::new_v4(), sink, &progress));
+    let mut restore = pin!(async {
+        if is_partial {
+            return repository.salvage(record, sink, &progress).await;
+        }
+        repository
+            .restore(record, Uuid::new_v4(), sink, &progress)
+            .await
+            .map(|()| Vec::new())
+    });
     loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut restore).await {
             Ok(result) => return Ok(result?),

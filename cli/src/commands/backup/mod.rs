@@ -314,11 +314,14 @@ async fn delete(context: &Context, backups: &[Name], location: &Location) -> Res
 }
 
 async fn delete_one(context: &Context, follower: &Follower, backup: BackupRef<'_>) -> Result<(), Failure> {
-    let job = context.send(calls::delete_backup(backup)).await?;
-    if context.no_wait {
-        return print_started(context, &job, None);
+    // If the response was lost, the job may have ended before the request is repeated.
+    let job: Option<BackupJob> = context.send(calls::delete_backup(backup).returning()).await?;
+    if let Some(job) = job {
+        if context.no_wait {
+            return print_started(context, &job, None);
+        }
+        follower.wait(context, job).await?;
     }
-    follower.wait(context, job).await?;
     let name = format!("{}@{}", backup.volume, backup.name);
     context.out.done(
         &Done::new("backup", &name, "deleted"),

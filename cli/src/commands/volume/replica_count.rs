@@ -27,7 +27,8 @@ pub(super) async fn set(
     }
     context.accept(plan)?;
     context.out.announce(plan);
-    client.send(calls::set_replica_count(name, change)).await?;
+    let call = calls::set_replica_count(name, change);
+    client.send(call.confirmed(context.confirmation(plan))).await?;
     if context.no_wait {
         return Ok(());
     }

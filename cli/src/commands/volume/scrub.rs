@@ -71,12 +71,13 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
         calls::scrub(name, &spec).returning()
     };
     let request = context.prepare(call).await?;
-    if args.accept {
+    if args.accept || spec.prefer.is_some() {
+        let accept = if args.accept { " --accept" } else { "" };
         let prefer = spec
             .prefer
             .map_or_else(String::new, |node| format!(" --prefer {node}"));
         request
-            .confirm(&format!("storctl volume scrub {name} --accept{prefer}"))
+            .confirm(&format!("storctl volume scrub {name}{accept}{prefer}"))
             .await?;
     }
     let started = request.send().await?;

@@ -49,6 +49,9 @@ pub(crate) struct SetArgs {
     /// Allow deletion and rollback again
     #[arg(long, group = "change", conflicts_with = "protect")]
     no_protect: bool,
+    /// Confirm that the volume needs no backups, although its name had them; ends the health warning
+    #[arg(long, group = "change")]
+    accept_no_backups: bool,
     /// Turn checksums on or off; existing data is converted while the volume is in use
     #[arg(long, value_name = "on|off", group = "change")]
     checksums: Option<Checksums>,
@@ -103,7 +106,11 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         .checksums
         .map(|setting| calls::set_checksums(name, setting, args.force));
     let protection = protected.map(|protected| calls::set_protected(name, protected));
-    let switches: Vec<_> = checksums.into_iter().chain(protection).collect();
+    let no_backups = args.accept_no_backups.then(|| calls::accept_no_backups(name));
+    let switches: Vec<_> = [checksums, protection, no_backups]
+        .into_iter()
+        .flatten()
+        .collect();
     // Each change is a request of its own. None may be sent if a later one will be refused.
     if let ([change], None, []) = (changes.as_slice(), &count, switches.as_slice()) {
         context.send(calls::change_volume(name, change)).await?;
@@ -126,8 +133,11 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
             Some(count) => replica_count::set(context, name, count, &plan).await?,
             None => context.accept(&plan)?,
         }
+        // Only the first request finds the state for which the plan was made.
+        let mut confirmed = context.confirmation(&plan).filter(|_| count.is_none());
         for change in &changes {
-            client.send(calls::change_volume(name, change)).await?;
+            let call = calls::change_volume(name, change);
+            client.send(call.confirmed(confirmed.take())).await?;
         }
         for call in switches {
             client.send(call).await?;

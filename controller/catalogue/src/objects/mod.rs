@@ -19,6 +19,7 @@ pub mod login;
 pub mod mirror;
 pub mod node;
 pub mod pool;
+pub mod protection;
 pub mod recovery;
 pub mod remote;
 pub mod replica;

@@ -167,6 +167,7 @@ async fn keys_of_deleted_or_replaced_nodes_are_revoked() {
     assert_eq!(c.run(keys()).await, Ok(Outcome::Unchanged));
     let begin_timeline = |id| {
         Action::BeginTimeline(NewTimeline {
+            holds_requests: true,
             id: Uuid::from_u128(id),
             backup_index: 9,
             backup_at: "2026-01-01T00:00:00Z".into(),

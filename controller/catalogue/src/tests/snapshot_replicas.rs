@@ -376,6 +376,7 @@ async fn catalogue_restore_does_not_complete_an_unfinished_snapshot_rebuild() {
     add(&mut c, 1, 1).await;
     c.run(rebuild(1)).await.unwrap();
     let timeline = NewTimeline {
+        holds_requests: true,
         id: Uuid::from_u128(88),
         backup_index: 9,
         backup_at: "2026-01-01T00:00:00Z".into(),

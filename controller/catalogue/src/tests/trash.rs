@@ -75,6 +75,7 @@ async fn nothing_expires_from_a_restored_catalogue() {
     let mut c = catalogue().await;
     c.run(delete(WithSnapshots::Delete)).await.unwrap();
     let timeline = NewTimeline {
+        holds_requests: true,
         id: Uuid::from_u128(6),
         backup_index: c.index,
         backup_at: String::new(),

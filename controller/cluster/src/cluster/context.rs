@@ -5,25 +5,31 @@
 //! operations receive it as a parameter, so that no request can run without a principal.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use stor_catalogue::audit::DENIED_REQUEST;
 use stor_catalogue::command::{By, Note};
-use stor_catalogue::{Action, Reply};
+use stor_catalogue::{Action, Command, Outcome, Reply, protection};
 
-use super::{Cluster, ClusterError, ReadView};
+use super::{Cluster, ClusterError, ReadView, now};
 
 /// A cluster and the principal that acts on it.
 #[derive(Clone, Debug)]
 pub struct Context {
     cluster: Arc<Cluster>,
     principal: By,
+    has_committed: Arc<AtomicBool>,
 }
 
 impl Context {
     /// Creates the context of a request that `principal` is authorized to make.
     pub fn new(cluster: Arc<Cluster>, principal: By) -> Self {
-        Self { cluster, principal }
+        Self {
+            cluster,
+            principal,
+            has_committed: Arc::default(),
+        }
     }
 
     /// Returns the shared state that belongs to no tenant: Raft, sessions, credentials and policy. Do not
@@ -39,6 +45,16 @@ impl Context {
 
     /// Like [`Cluster::read_view`], restricted to the principal's tenant. Cancel-safe.
     pub async fn read_view(&self) -> Result<ReadView, ClusterError> {
+        if let Some(last) = self
+            .cluster
+            .loses_leader_after_commit
+            .as_ref()
+            .filter(|_| self.has_committed())
+            && std::mem::replace(&mut *stor_host::lock(last), self.principal.request.clone())
+                != self.principal.request
+        {
+            return Err(ClusterError::NotLeader);
+        }
         let mut view = self.cluster.read_view().await?;
         view.tenant.clone_from(&self.principal.tenant);
         Ok(view)
@@ -46,7 +62,39 @@ impl Context {
 
     /// Proposes a change on behalf of the principal. Cancel-safe, but the change may still be applied.
     pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, ClusterError>> {
-        Box::pin(self.cluster.propose_by(Some(self.principal.clone()), action))
+        Box::pin(async move {
+            let is_note = matches!(action, Action::Note(_));
+            let reply = self
+                .cluster
+                .propose_by(Some(self.principal.clone()), action)
+                .await?;
+            if !is_note && reply.as_ref().is_ok_and(|outcome| *outcome != Outcome::Unchanged) {
+                self.has_committed.store(true, Ordering::Relaxed);
+            }
+            Ok(reply)
+        })
+    }
+
+    /// Whether the request has changed the catalogue.
+    pub fn has_committed(&self) -> bool {
+        self.has_committed.load(Ordering::Relaxed)
+    }
+
+    /// Returns what protects volumes before and after `actions`, without committing them. Cancel-safe.
+    pub(crate) async fn rehearse(
+        &self,
+        actions: Vec<Action>,
+    ) -> Result<[protection::State; 2], ClusterError> {
+        let command = |action| Command {
+            at: now(),
+            principal: Some(self.principal.clone()),
+            action,
+        };
+        let commands: Vec<_> = actions.into_iter().map(command).collect();
+        let raft = &self.cluster.raft;
+        Ok(raft
+            .rehearse(move |conn, index| protection::rehearse(conn, index, commands))
+            .await?)
     }
 
     /// Records an operation that does not change the catalogue in the audit log. Call it before the

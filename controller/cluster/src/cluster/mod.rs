@@ -110,6 +110,9 @@ pub struct Cluster {
     leading: Mutex<Option<(u64, Instant)>>,
     /// Cancelled when this controller is asked to shut down.
     pub stopping: CancellationToken,
+    /// A failpoint for tests: a request that has committed a change can no longer read. It holds the last such request,
+    /// whose repetition is spared.
+    loses_leader_after_commit: Option<Mutex<String>>,
 }
 
 /// An error reading or changing the catalogue.
@@ -209,6 +212,9 @@ impl Cluster {
             known_feature_version: AtomicU32::new(0),
             leading: Mutex::default(),
             stopping: CancellationToken::new(),
+            loses_leader_after_commit: std::env::var_os("STOR_TEST_LOSE_LEADER")
+                .filter(|_| cfg!(debug_assertions))
+                .map(|_| Mutex::default()),
         }
     }
 

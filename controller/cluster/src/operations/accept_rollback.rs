@@ -16,18 +16,18 @@ use crate::removal_guard::Evidence;
 
 /// Older data that a user may accept.
 #[derive(Debug)]
-pub struct OlderData {
+pub(super) struct OlderData {
     /// The command that accepts it, which the catalogue would apply.
-    pub action: Action,
+    pub(super) action: Action,
     /// The node that has it.
-    pub node: String,
+    pub(super) node: String,
     /// What it lacks.
-    pub loss: String,
+    pub(super) loss: String,
 }
 
 /// Finds the newest of the older replicas. Returns `None` if there is none, or if an up-to-date replica may be
 /// usable. Cancel-safe.
-pub async fn older_data(ctx: &Context, volume: &Volume) -> Result<Option<OlderData>> {
+pub(super) async fn older_data(ctx: &Context, volume: &Volume) -> Result<Option<OlderData>> {
     let row = &volume.row;
     let questions = row
         .replicas

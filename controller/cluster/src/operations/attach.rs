@@ -11,7 +11,7 @@ use stor_catalogue::attachment::{Attach, ChangeSecondary, Detach, Purpose, Secon
 use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::volume::{Volume, VolumePhase};
-use stor_catalogue::{Action, Kind, Outcome, Rejected, class, cluster};
+use stor_catalogue::{Action, Kind, Rejected, class, cluster};
 use stor_decisions::{drbd_device, status};
 use stor_proto::Features;
 use stor_replication::volume_row::Rejection;
@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lookup::{require_unlocked, require_volume};
 use super::{
-    AttachObstacle, Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences,
-    plan, transport,
+    AttachObstacle, Done, Draft, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, plan,
+    run, transport,
 };
 use crate::cluster::{Context, ReadView};
 
@@ -75,14 +75,10 @@ pub fn attach<'a>(
             }
             if options.dry_run {
                 let steps = attach_steps(&row, &attach);
-                let action = Action::Attach(attach);
-                let outcome = view
-                    .check(&action)
-                    .await?
-                    .map_err(|rejected| explain(rejected, &row, spec))?;
-                return Ok(Done::Planned(
-                    consequences::complete(&mut view, (&action, &outcome), plan(steps)).await?,
-                ));
+                let (row, spec) = (row.clone(), spec.clone());
+                let draft = Draft::new(Action::Attach(attach), steps);
+                let draft = draft.explained(move |rejected| explain(rejected, &row, &spec));
+                return draft.preview(ctx, &mut view).await;
             }
             drop(view);
             match ctx.propose(Action::Attach(attach)).await? {
@@ -98,39 +94,27 @@ pub fn attach<'a>(
 /// Starts to detach a volume from a node. With `force`, the engine is fenced instead of being asked to stop.
 pub fn detach<'a>(ctx: &'a Context, name: &'a str, node: &'a str, options: Options) -> Running<'a> {
     Box::pin(async move {
+        let row = require_volume(&mut ctx.read_view().await?, name).await?;
         if !options.dry_run {
-            let row = require_volume(&mut ctx.read_view().await?, name).await?;
             keep_detached(ctx, &row, node).await;
         }
-        for _ in 0..MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
-            let row = require_volume(&mut view, name).await?;
-            let action = match draft_detach(&view, &row, node, options.force)? {
-                Some(action) => action,
-                None if options.dry_run => return Ok(Done::Planned(plan(Vec::new()))),
-                None => return Ok(Done::Applied(Outcome::Unchanged)),
-            };
-            if options.dry_run {
-                view.check(&action).await??;
-                let (change, plan) = (
-                    (&action, &Outcome::Changed),
-                    plan(vec![detach_step(&row, node, options.force)]),
-                );
-                return Ok(Done::Planned(
-                    consequences::complete(&mut view, change, plan).await?,
-                ));
-            }
-            drop(view);
-            match ctx.propose(action).await? {
-                Err(rejected) if has_view_changed(&rejected) => {}
-                reply => {
-                    // A switchover may have begun during this request.
-                    keep_detached(ctx, &row, node).await;
-                    return Ok(Done::Applied(reply?));
-                }
-            }
+        let running = run(ctx, options, |attempt| {
+            Box::pin(async move {
+                let view = attempt.view().await?;
+                let row = require_volume(view, name).await?;
+                let Some(action) = draft_detach(view, &row, node, options.force)? else {
+                    return Ok(Draft::unchanged());
+                };
+                let draft = Draft::new(action, vec![detach_step(&row, node, options.force)]);
+                Ok(draft.continuing().again_if(has_view_changed))
+            })
+        });
+        let done = running.await;
+        // A switchover may have begun during this request.
+        if !options.dry_run {
+            keep_detached(ctx, &row, node).await;
         }
-        Err(contended(name))
+        done
     })
 }
 
@@ -342,7 +326,7 @@ fn detach_step(row: &Volume, node: &str, force: bool) -> String {
 }
 
 /// Whether an engine started, stopped or changed the in-sync set after the view was read.
-fn has_view_changed(rejected: &Rejected) -> bool {
+pub(super) fn has_view_changed(rejected: &Rejected) -> bool {
     matches!(
         rejected,
         Rejected::View {

@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::remote_request::{self, MAX_PAGE};
 use super::restore_targets::exclude_if_filled;
 use super::volume_create::{self, Needs};
-use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote, restore};
+use super::{Done, Draft, Explanation, OperationError, Options, Result, remote, restore, submit};
 use crate::cluster::Context;
 
 /// The names in a request for one backup.
@@ -221,12 +221,7 @@ async fn queue(
     step: String,
     options: Options,
 ) -> Result<Queued> {
-    let done = if options.dry_run {
-        preview(&mut ctx.read_view().await?, &action, plan(vec![step])).await?
-    } else {
-        Done::Applied(ctx.propose(action).await??)
-    };
-    match done {
+    match submit(ctx, options, Draft::new(action, vec![step])).await? {
         Done::Planned(plan) => Ok(Queued::Planned(plan)),
         Done::Applied(outcome) => {
             let job = backup::latest_job(ctx.read_view().await?.rows(), remote, kind, name).await?;

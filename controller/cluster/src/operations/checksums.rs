@@ -9,7 +9,7 @@ use stor_decisions::observed::Observations;
 use stor_decisions::verdict::{self, Doubt, Objection, Verdict};
 
 use super::lookup::require_volume;
-use super::{Done, Explanation, OperationError, Options, Result, Running, plan, preview};
+use super::{Draft, Explanation, OperationError, Options, Result, Running, submit};
 use crate::cluster::{Context, ReadView};
 
 /// Decides whether the volume `name` gets checksums. By default it does, unless the cluster is being upgraded.
@@ -57,12 +57,8 @@ pub fn set(ctx: &Context, change: SetChecksums, options: Options) -> Running<'_>
         } else {
             format!("discard the checksums of volume {name}")
         };
-        let action = Action::SetChecksums(change);
-        if options.dry_run {
-            return preview(&mut view, &action, plan(vec![step])).await;
-        }
         drop(view);
-        Ok(Done::Applied(ctx.propose(action).await??))
+        submit(ctx, options, Draft::new(Action::SetChecksums(change), vec![step])).await
     })
 }
 

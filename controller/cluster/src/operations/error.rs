@@ -43,6 +43,9 @@ pub enum OperationError {
     /// A setting or the state of the volume is in the way of the change.
     #[error("{0}")]
     Conflict(Box<Explanation>),
+    /// Like `Conflict`, with its own problem code.
+    #[error("{1}")]
+    Coded(&'static str, Box<Explanation>),
     /// A remote cannot be reached, or has refused the request.
     #[error("{0}")]
     Remote(Box<Explanation>),
@@ -113,7 +116,17 @@ impl OperationError {
         Self::NotFound(Object::new(kind, name))
     }
 
-    pub(super) fn invalid(reason: impl std::fmt::Display) -> Self {
+    pub(super) fn coded(
+        code: &'static str,
+        title: String,
+        detail: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self::Coded(code, Explanation::boxed(title, detail, remedy))
+    }
+
+    /// The error for a malformed request.
+    pub fn invalid(reason: impl std::fmt::Display) -> Self {
         Self::Invalid(reason.to_string())
     }
 }

@@ -1,26 +1,31 @@
 //! Operations that take more than one catalogue command or need a placement.
 //!
-//! Each reads the catalogue, drafts commands and proposes them, or only describes them in a dry run. A placement
-//! can be stale by the time it is applied; the operation then starts over, a limited number of times.
+//! Each drafts commands from a view of the catalogue, and [`run`] proposes them or ends a dry run with their plan.
 //! Nothing here knows HTTP: REST handlers and reconcilers call the same functions.
 
-pub mod accept_rollback;
+mod accept_rollback;
+pub mod adoption;
 pub mod attach;
 pub mod backup;
 pub mod ceiling;
 pub mod checksums;
 mod class_change;
 pub mod class_timeouts;
-pub mod consequences;
+mod consequences;
 pub mod disks;
+mod driver;
 pub mod engine_rollout;
 mod error;
+pub mod evacuation;
+pub(crate) mod evacuation_plan;
 pub mod io;
 pub mod lookup;
 pub mod mirror;
 pub mod node_check;
 pub mod node_stop;
+pub mod orphans;
 mod placing;
+pub mod pool_replace;
 pub mod remote;
 pub(crate) mod remote_request;
 pub mod replica_count;
@@ -37,6 +42,7 @@ pub mod transfer;
 pub mod transport;
 pub mod trash;
 pub mod volume_create;
+pub mod volume_delete;
 pub mod volume_format;
 pub mod volume_update;
 pub mod webhook;
@@ -45,9 +51,10 @@ use futures_util::future::BoxFuture;
 use stor_api::objects::PlanDetails;
 use stor_catalogue::{Action, Outcome, Rejected};
 
+pub use driver::{Attempt, Draft, Drafting, run, submit};
 pub use error::{AttachObstacle, Explanation, OperationError};
 
-use crate::cluster::{Context, ReadView};
+use crate::cluster::Context;
 
 /// Maximum number of attempts for an operation whose placement or view turns out to be stale.
 const MAX_ATTEMPTS: u32 = 8;
@@ -81,14 +88,6 @@ fn plan(steps: Vec<String>) -> PlanDetails {
     PlanDetails::new(steps, Vec::new())
 }
 
-/// Checks `action`, and returns `plan` with its consequences. An action that would change nothing has no steps.
-async fn preview(view: &mut ReadView, action: &Action, plan: PlanDetails) -> Result<Done> {
-    let outcome = view.check(action).await??;
-    Ok(Done::Planned(
-        consequences::complete(view, (action, &outcome), plan).await?,
-    ))
-}
-
 /// Proposes `action`. Returns `None` if its placement was stale.
 async fn propose_placed(ctx: &Context, action: Action) -> Result<Option<Outcome>> {
     match ctx.propose(action).await? {
@@ -100,6 +99,6 @@ async fn propose_placed(ctx: &Context, action: Action) -> Result<Option<Outcome>
 
 /// The error after [`MAX_ATTEMPTS`] stale placements.
 fn contended() -> OperationError {
-    let reason = "too many conflicts with volumes that were placed at the same time".into();
+    let reason = "too many conflicts with other changes at the same time".into();
     Rejected::PlacementStale { reason }.into()
 }

@@ -147,7 +147,9 @@ fn outage(
         );
     }
     let replicas = status::replicas(volume, observed);
+    // Nobody can use a volume in the trash.
     if volume.phase != VolumePhase::Available
+        || volume.is_hidden()
         || !replicas
             .iter()
             .any(|one| one.in_sync && stopped.contains(&one.node.as_str()))

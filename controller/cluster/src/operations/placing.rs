@@ -6,10 +6,9 @@ use stor_api::name;
 use stor_api::objects::PlacementVerdict;
 use stor_catalogue::{node, pool, tenant};
 use stor_decisions::placement::{self, Decision};
-use tokio::sync::watch;
 
 use super::{Explanation, OperationError, Result};
-use crate::cluster::{Context, ReadView};
+use crate::cluster::ReadView;
 
 /// Maximum length of the list of nodes in a request.
 const MAX_REQUESTED_NODES: usize = 4096;
@@ -74,24 +73,6 @@ pub(super) fn no_placement(
         format!("{}.", each.collect::<Vec<_>>().join("; "))
     };
     OperationError::NoPlacement(Explanation::boxed(title, detail, remedy), decisions)
-}
-
-/// Returns `error`, unless a placement failed while a new leader still waits for nodes to connect. In that case
-/// it waits for the next report, and the caller tries again.
-pub(super) async fn retry_if_nodes_may_connect(
-    ctx: &Context,
-    view: ReadView,
-    reports: &mut watch::Receiver<u64>,
-    error: OperationError,
-) -> Result<()> {
-    // The read transaction must not stay open during the wait.
-    let observed = view.end();
-    if matches!(error, OperationError::NoPlacement(..))
-        && ctx.cluster().wait_for_expected_nodes(&observed, reports).await
-    {
-        return Ok(());
-    }
-    Err(error)
 }
 
 #[cfg(test)]

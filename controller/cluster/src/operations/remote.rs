@@ -11,7 +11,7 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::remote::{self, ChangeRemote, Remote, StoredRemoteSpec};
 use stor_catalogue::{Action, Outcome};
 
-use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote_request};
+use super::{Done, Draft, Explanation, OperationError, Options, Result, remote_request};
 use crate::cluster::{Context, ReadView};
 
 /// The lowest rate limit. Below it, the transfer of one pack would outlast the timeouts of a job.
@@ -73,7 +73,10 @@ pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Testing<'
                 "test {} from the storage nodes and create remote {}",
                 spec.settings.url, spec.name
             );
-            return Ok((preview(&mut view, &action, plan(vec![step])).await?, None));
+            return Ok((
+                Draft::new(action, vec![step]).preview(ctx, &mut view).await?,
+                None,
+            ));
         }
         if view.check(&action).await?? == Outcome::Unchanged {
             return Ok((Done::Applied(Outcome::Unchanged), None));
@@ -126,8 +129,8 @@ pub fn change<'a>(
             })
         };
         if options.dry_run {
-            let steps = plan(vec![format!("change remote {name}")]);
-            return Ok((preview(&mut view, &action(spec), steps).await?, None));
+            let draft = Draft::new(action(spec), vec![format!("change remote {name}")]);
+            return Ok((draft.preview(ctx, &mut view).await?, None));
         }
         view.check(&action(spec.clone())).await??;
         drop(view);

@@ -3,17 +3,15 @@
 
 use stor_api::objects::ReplicaCountChange;
 use stor_catalogue::volume::{ReplicaCount, SetReplicaCount, Volume};
-use stor_catalogue::{Action, Outcome, class};
+use stor_catalogue::{Action, Outcome};
 use stor_decisions::placement::{self, Step};
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement};
-use super::replica_steps::{action_for, check_steps, describe_steps, propose_all};
-use super::replicas::guard;
+use super::replica_steps::{action_for, check_steps, describe_steps};
+use super::replicas::{class_of, guard};
 use super::volume_create::{check_replicas, min_in_sync};
-use super::{
-    Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended, plan,
-};
+use super::{Attempt, Draft, Explanation, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
 
 /// Sets the number of replicas of a volume. With `expect`, only if the volume has that revision.
@@ -21,61 +19,52 @@ pub fn set<'a>(
     ctx: &'a Context,
     name: &'a str,
     wanted: &'a ReplicaCountChange,
-    mut expect: Option<u64>,
+    expect: Option<u64>,
     options: Options,
 ) -> Running<'a> {
-    Box::pin(async move {
-        let replicas = usize::from(check_replicas(wanted.replicas)?);
-        for _ in 0..MAX_ATTEMPTS {
-            let (evidence, _turn) = guard(ctx, name, &[]).await?;
-            let mut view = ctx.read_view().await?;
-            let volume = require_volume(&mut view, name).await?;
-            let class = match &volume.spec.class {
-                Some(class) => class::class(view.rows(), class).await?.map(|class| class.spec),
-                None => None,
-            };
-            let desired =
-                placement::placement_spec(&volume.spec, volume.class_rules(class.as_ref())).replicas;
-            let count = with_min_in_sync(&volume, desired, wanted)?;
-            let record = Action::SetReplicaCount(SetReplicaCount {
-                name: name.to_owned(),
-                expect: expect.take(),
-                count,
-            });
-            let recorded = view.check(&record).await?? == Outcome::Unchanged;
-
-            // Plan all steps first, so that a change that cannot finish is never started.
-            let nodes = inventory(&mut view).await?;
-            let usable = evidence.usable_replicas(&volume);
-            let steps = placement::plan_replica_count(&volume, class.as_ref(), replicas, &usable, &nodes)
-                .map_err(|rejection| no_place(&view, name, rejection))?;
-            check_steps(&mut view, &volume, &steps, count.min_in_sync, &evidence, options).await?;
-
-            let same_minimum = wanted.min_in_sync.is_none() && count.min_in_sync == volume.row.min_in_sync;
-            let unchanged = steps.is_empty() && (recorded || desired == replicas && same_minimum);
-            if options.dry_run {
-                let outcome = if unchanged {
-                    Outcome::Unchanged
-                } else {
-                    Outcome::Changed
-                };
-                let plan = plan(describe(&volume, count, &steps));
-                return Ok(Done::Planned(
-                    consequences::complete(&mut view, (&record, &outcome), plan).await?,
-                ));
-            }
-            if unchanged {
-                return Ok(Done::Applied(Outcome::Unchanged));
-            }
-            drop(view);
-            let mut actions = vec![record];
-            actions.extend(steps.iter().map(|step| action_for(&volume, step)));
-            if propose_all(ctx, actions).await? {
-                return Ok(Done::Applied(Outcome::Changed));
-            }
-        }
-        Err(contended())
+    run(ctx, options, move |attempt| {
+        Box::pin(draft(attempt, name, wanted, expect, options))
     })
+}
+
+async fn draft(
+    attempt: &mut Attempt<'_>,
+    name: &str,
+    wanted: &ReplicaCountChange,
+    expect: Option<u64>,
+    options: Options,
+) -> Result<Draft> {
+    let (replicas, expect) = (
+        usize::from(check_replicas(wanted.replicas)?),
+        attempt.expected(expect),
+    );
+    let evidence = guard(attempt, name, &[]).await?;
+    let view = attempt.view().await?;
+    let volume = require_volume(view, name).await?;
+    let class = class_of(view, &volume).await?;
+    let desired = placement::placement_spec(&volume.spec, volume.class_rules(class.as_ref())).replicas;
+    let count = with_min_in_sync(&volume, desired, wanted)?;
+    let record = Action::SetReplicaCount(SetReplicaCount {
+        name: name.to_owned(),
+        expect,
+        count,
+    });
+    let recorded = view.check(&record).await?? == Outcome::Unchanged;
+
+    // Plan all steps first, so that a change that cannot finish is never started.
+    let nodes = inventory(view).await?;
+    let usable = evidence.usable_replicas(&volume);
+    let steps = placement::plan_replica_count(&volume, class.as_ref(), replicas, &usable, &nodes)
+        .map_err(|rejection| no_place(view, name, rejection))?;
+    check_steps(view, &volume, &steps, count.min_in_sync, &evidence, options).await?;
+
+    let same_minimum = wanted.min_in_sync.is_none() && count.min_in_sync == volume.row.min_in_sync;
+    if steps.is_empty() && (recorded || desired == replicas && same_minimum) {
+        return Ok(Draft::unchanged());
+    }
+    let mut actions = vec![record];
+    actions.extend(steps.iter().map(|step| action_for(&volume, step)));
+    Ok(Draft::of_several(actions, describe(&volume, count, &steps)))
 }
 
 /// The volume's minimum of in-sync replicas, if a user chose it. `desired` is the volume's replica count.

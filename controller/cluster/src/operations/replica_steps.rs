@@ -8,8 +8,8 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, MAX_REPLICAS, SyncState, decide};
 
 use super::replicas::reject_data_loss;
-use super::{Explanation, OperationError, Options, Result, propose_placed};
-use crate::cluster::{Context, ReadView};
+use super::{Explanation, OperationError, Options, Result};
+use crate::cluster::ReadView;
 use crate::removal_guard::Evidence;
 
 /// The replicas that `steps` remove.
@@ -32,16 +32,6 @@ pub(super) fn action_for(volume: &Volume, step: &Step) -> Action {
         }),
         Step::Remove(replica) => Action::RemoveReplica(RemoveReplica { volume, replica }),
     }
-}
-
-/// Proposes the actions in order. Returns `false` as soon as the placement of one of them is stale.
-pub(super) async fn propose_all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
-    for action in actions {
-        if propose_placed(ctx, action).await?.is_none() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Describes each step for a dry run.

@@ -1,79 +1,97 @@
 //! Adds, moves and removes the replicas of a volume.
 
-use stor_api::objects::{PlacementVerdict, PlanDetails, ReplicaSpec};
+use stor_api::objects::{PlacementVerdict, ReplicaSpec};
+use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::feature_version::PROTECTION;
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaLocation};
 use stor_catalogue::volume::{Placement, Volume};
-use stor_catalogue::{Action, Outcome, Rejected, class, node};
+use stor_catalogue::{Action, Rejected, class, cluster, node};
 use stor_decisions::placement;
 use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::ReplicaId;
-use tokio::sync::MutexGuard;
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement, visible};
-use super::{
-    Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, preview,
-    propose_placed,
-};
+use super::{Attempt, Draft, Explanation, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
-use crate::removal_guard::{self, Evidence, Risk, about_replicas};
+use crate::removal_guard::{Evidence, Risk, about_replicas};
 
 /// Adds a replica to a volume, optionally in place of another one.
 pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: Options) -> Running<'a> {
-    Box::pin(async move {
-        for _ in 0..MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
-            let volume = require_volume(&mut view, name).await?;
+    run(ctx, options, move |attempt| {
+        Box::pin(async move {
+            let view = attempt.view().await?;
+            let volume = require_volume(view, name).await?;
             if is_already_moving(&volume, spec)? {
-                return Ok(if options.dry_run {
-                    Done::Planned(plan(Vec::new()))
-                } else {
-                    Done::Applied(Outcome::Unchanged)
-                });
+                return Ok(Draft::unchanged());
             }
-            let (placement, decisions) = place(&mut view, &volume, spec).await?;
+            let (placement, decisions) = place(view, &volume, spec).await?;
             let steps = steps(&volume, spec, &placement);
             let action = Action::PlaceReplica(PlaceReplica {
                 volume: volume.row.volume,
                 placement,
                 replaces: spec.replaces.map(ReplicaId),
             });
-            if options.dry_run {
-                return preview(&mut view, &action, PlanDetails::new(steps, decisions)).await;
-            }
-            drop(view);
-            if let Some(outcome) = propose_placed(ctx, action).await? {
-                return Ok(Done::Applied(outcome));
-            }
-        }
-        Err(contended())
+            Ok(Draft::new(action, steps).placed(decisions))
+        })
     })
 }
 
 /// Marks a replica for removal. The volume's engine removes it as soon as that loses no data.
 pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: Options) -> Running<'a> {
-    Box::pin(async move {
-        let (evidence, _turn) = guard(ctx, name, &[replica]).await?;
-        let mut view = ctx.read_view().await?;
-        let volume = require_volume(&mut view, name).await?;
-        let Some(member) = volume.row.replicas.get(&replica) else {
-            return Err(OperationError::NoReplica {
-                volume: name.to_owned(),
-                replica,
-            });
-        };
-        reject_data_loss(&volume, &[replica], &evidence, options)?;
-        let action = Action::RemoveReplica(RemoveReplica {
-            volume: volume.row.volume,
+    run(ctx, options, move |attempt| {
+        Box::pin(draft_removal(attempt, name, replica, options))
+    })
+}
+
+async fn draft_removal(
+    attempt: &mut Attempt<'_>,
+    name: &str,
+    replica: ReplicaId,
+    options: Options,
+) -> Result<Draft> {
+    let evidence = guard(attempt, name, &[replica]).await?;
+    let view = attempt.view().await?;
+    let volume = require_volume(view, name).await?;
+    let Some(member) = volume.row.replicas.get(&replica) else {
+        return Err(OperationError::NoReplica {
+            volume: name.to_owned(),
             replica,
         });
-        if options.dry_run {
-            let step = format!("remove the replica on node {} from volume {name}", member.node);
-            return preview(&mut view, &action, plan(vec![step])).await;
-        }
-        drop(view);
-        Ok(Done::Applied(ctx.propose(action).await??))
+    };
+    reject_data_loss(&volume, &[replica], &evidence, options)?;
+    let removal = Action::RemoveReplica(RemoveReplica {
+        volume: volume.row.volume,
+        replica,
+    });
+    let mut steps = vec![format!(
+        "remove the replica on node {} from volume {name}",
+        member.node
+    )];
+    let mut actions = Vec::new();
+    let is_dead = !volume.row.in_sync().any(|id| id == replica) || !view.observations.online(&member.node);
+    if is_dead
+        && cluster::feature_version(view.rows()).await? >= PROTECTION
+        && view.check(&removal).await?.is_ok()
+    {
+        let (class, nodes) = (class_of(view, &volume).await?, inventory(view).await?);
+        actions.extend(placement::redirect_move(&volume, replica, class.as_ref(), &nodes));
+        steps.extend(
+            actions
+                .first()
+                .map(|_| "keep the replica that was being moved, beside its copy".to_owned()),
+        );
+    }
+    actions.push(removal);
+    Ok(Draft::of_several(actions, steps))
+}
+
+/// The volume's class, unless it was deleted.
+pub(super) async fn class_of(view: &mut ReadView, volume: &Volume) -> Result<Option<StoredClassSpec>> {
+    Ok(match &volume.spec.class {
+        Some(name) => class::class(view.rows(), name).await?.map(|class| class.spec),
+        None => None,
     })
 }
 
@@ -124,10 +142,7 @@ async fn place(
     {
         return Err(OperationError::not_found(Kind::Node, node));
     }
-    let class = match &volume.spec.class {
-        Some(class) => class::class(view.rows(), class).await?.map(|class| class.spec),
-        None => None,
-    };
+    let class = class_of(view, volume).await?;
     let constraints = placement::ReplicaConstraints {
         node: spec.node.clone(),
         pool: spec.pool.clone(),
@@ -175,18 +190,14 @@ fn steps(volume: &Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec<Stri
 }
 
 /// Acquires the removal guard for the replicas of a volume, except those that are known to be `removed`.
-pub(super) async fn guard<'a>(
-    ctx: &'a Context,
-    name: &str,
-    removed: &[ReplicaId],
-) -> Result<(Evidence, MutexGuard<'a, ()>)> {
-    let volume = require_volume(&mut ctx.read_view().await?, name).await?;
-    Ok(removal_guard::acquire(ctx.cluster(), about_replicas(&volume, removed)).await)
+pub(super) async fn guard(attempt: &mut Attempt<'_>, name: &str, removed: &[ReplicaId]) -> Result<Evidence> {
+    let volume = require_volume(attempt.view().await?, name).await?;
+    Ok(attempt.guard(about_replicas(&volume, removed)).await)
 }
 
 /// Rejects the removal of replicas if no good one would remain. Force overrides that. In a protected volume, it only
 /// decides between replicas that differ.
-pub fn reject_data_loss(
+pub(super) fn reject_data_loss(
     volume: &Volume,
     removed: &[ReplicaId],
     evidence: &Evidence,

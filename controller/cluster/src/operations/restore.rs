@@ -14,10 +14,10 @@ use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 
 use super::lookup::{class_of, require_snapshot};
-use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect};
+use super::placing::{inventory, no_placement, requested_nodes};
 use super::restore_targets::{is_readable, targets};
 use super::volume_create::{first_properties, min_in_sync, normalize_spec};
-use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, propose_placed};
+use super::{Draft, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
 
 /// Creates a volume from the snapshot `volume@name`.
@@ -33,32 +33,18 @@ pub fn restore<'a>(
         let (spec, nodes) = request.into_parts();
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
         let nodes = requested_nodes(&nodes)?;
-        let mut reports = ctx.cluster().observed.changes();
-        let mut attempts = 0;
-        while attempts < MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
-            let row = require_snapshot(&mut view, volume, name).await?;
-            let action = match draft(&mut view, &row, &spec, &nodes).await {
-                Ok(mut restore) => {
-                    restore.new.properties.clone_from(&properties);
-                    Action::RestoreSnapshot(restore)
-                }
-                Err(error) => {
-                    retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
-                    continue;
-                }
-            };
-            if options.dry_run {
+        let (spec, nodes, properties) = (&spec, &nodes, &properties);
+        let running = run(ctx, options, |attempt| {
+            Box::pin(async move {
+                let view = attempt.view().await?;
+                let row = require_snapshot(view, volume, name).await?;
+                let mut restore = draft(view, &row, spec, nodes).await?;
+                restore.new.properties.clone_from(properties);
                 let step = format!("create volume {} from snapshot {volume}@{name}", spec.name);
-                return super::preview(&mut view, &action, plan(vec![step])).await;
-            }
-            drop(view);
-            if let Some(outcome) = propose_placed(ctx, action).await? {
-                return Ok(Done::Applied(outcome));
-            }
-            attempts += 1;
-        }
-        Err(contended())
+                Ok(Draft::new(Action::RestoreSnapshot(restore), vec![step]))
+            })
+        });
+        running.await
     })
 }
 

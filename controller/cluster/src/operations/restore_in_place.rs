@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::backup::{Address, Queued, find_volume_record};
 use super::lookup::require_volume;
 use super::volume_update::check_capacity;
-use super::{OperationError, Options, Result, plan};
+use super::{Done, Draft, OperationError, Options, Result, submit};
 use crate::cluster::{Context, ReadView};
 
 /// Checks that the volume's pools have room for a backup that is larger, and records them.
@@ -71,14 +71,17 @@ pub fn restore<'a>(
         };
         plan_growth(&mut view, &mut request).await?;
         let action = Action::RestoreInPlace(Box::new(request));
-        if options.dry_run {
-            let changes = view.check(&action).await?? != Outcome::Unchanged;
-            return Ok(Queued::Planned(plan(
-                steps.into_iter().flatten().filter(|_| changes).collect(),
-            )));
-        }
         drop(view);
-        let outcome = ctx.propose(action).await??;
+        let outcome = match submit(
+            ctx,
+            options,
+            Draft::new(action, steps.into_iter().flatten().collect()),
+        )
+        .await?
+        {
+            Done::Planned(plan) => return Ok(Queued::Planned(plan)),
+            Done::Applied(outcome) => outcome,
+        };
         let mut view = ctx.read_view().await?;
         if outcome == Outcome::Unchanged {
             id = require_volume(&mut view, name)

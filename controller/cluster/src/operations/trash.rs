@@ -1,19 +1,19 @@
 //! Which deletions go to the trash, and the commands that give a volume a name: undelete and rename.
 
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
-use stor_api::objects::KEEP_DELETED_PROPERTY;
 use stor_api::{kubernetes, name};
 use stor_catalogue::annotation::{self, AnnotationKind};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::{
     self, NameVolume, TrashVolume, Volume, VolumeFilter, VolumePhase, WithSnapshots,
 };
-use stor_catalogue::{Action, class, mirror};
-use stor_input::duration;
+use stor_catalogue::{Action, Rejected, mirror};
+use stor_decisions::protection;
 
 use super::lookup::require_volume;
-use super::{Explanation, OperationError, Result};
-use crate::cluster::ReadView;
+use super::replicas::class_of;
+use super::{Draft, Explanation, OperationError, Options, Result, Running, run};
+use crate::cluster::{Context, ReadView};
 
 /// The command that moves a volume to the trash, or `None` if a deletion removes it at once. Every request that
 /// deletes a volume asks here.
@@ -26,7 +26,8 @@ pub async fn draft_deletion(
     if volume.phase == VolumePhase::Deleting || volume.is_unused() {
         return Ok(None);
     }
-    let keep_seconds = keep_seconds(view, volume).await?;
+    let of_class = class_of(view, volume).await?.and_then(|class| class.keep_deleted);
+    let keep_seconds = protection::keep_seconds(&volume.properties, of_class);
     let args = TrashVolume {
         name: volume.name.clone(),
         expect,
@@ -34,24 +35,6 @@ pub async fn draft_deletion(
         snapshots,
     };
     Ok((keep_seconds > 0 || volume.trash.is_some()).then_some(Action::TrashVolume(args)))
-}
-
-/// How long the trash would keep the volume.
-pub(super) async fn keep_seconds(view: &mut ReadView, volume: &Volume) -> Result<u64> {
-    let own = volume.properties.get(KEEP_DELETED_PROPERTY);
-    Ok(
-        match (
-            own.and_then(|text| duration::keep_deleted(text).ok()),
-            &volume.spec.class,
-        ) {
-            (Some(own), _) => own,
-            (None, Some(name)) => class::class(view.rows(), name)
-                .await?
-                .and_then(|one| one.spec.keep_deleted)
-                .unwrap_or(0),
-            (None, None) => 0,
-        },
-    )
 }
 
 /// Finds a volume in the trash by its former name, its present name or its ID. It never chooses among several.
@@ -102,8 +85,27 @@ pub async fn draft_undelete(
     command(&volume, name.unwrap_or_else(|| former.clone()), expect)
 }
 
-/// The command that renames a volume. A repeated request finds the volume under its new name.
-pub async fn draft_rename(
+/// Renames a volume. A repeated request finds the volume under its new name.
+pub fn rename<'a>(
+    ctx: &'a Context,
+    (old, new): (&'a str, &'a str),
+    expect: Option<u64>,
+    options: Options,
+) -> Running<'a> {
+    run(ctx, options, move |attempt| {
+        Box::pin(async move {
+            let args = draft_rename(attempt.view().await?, old, new.to_owned(), expect).await?;
+            let step = format!("rename volume {old} to {new}, with its snapshots and schedules");
+            let draft = Draft::new(Action::RenameVolume(args), vec![step]);
+            Ok(match expect {
+                Some(_) => draft,
+                None => draft.again_if(|rejected| matches!(rejected, Rejected::Revision { .. })),
+            })
+        })
+    })
+}
+
+async fn draft_rename(
     view: &mut ReadView,
     old: &str,
     new: String,
@@ -123,7 +125,8 @@ pub async fn draft_rename(
             title, reason, remedy,
         )));
     }
-    command(&volume, new, expect)
+    // Of two renames at once, the second must find that the old name is gone.
+    command(&volume, new, expect.or(Some(volume.row.revision)))
 }
 
 fn command(volume: &Volume, to: String, expect: Option<u64>) -> Result<NameVolume> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{Checksums, PlacementVerdict, PlanDetails, VolumeRequest};
+use stor_api::objects::{Checksums, PlacementVerdict, VolumeRequest};
 use stor_api::{name, size};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
 use stor_catalogue::{Action, class};
@@ -13,11 +13,8 @@ use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
 
 use super::lookup::class_of;
-use super::placing::{inventory, no_placement, requested_nodes, retry_if_nodes_may_connect, visible};
-use super::{
-    Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended, preview,
-    propose_placed,
-};
+use super::placing::{inventory, no_placement, requested_nodes, visible};
+use super::{Done, Draft, OperationError, Options, Result, Running, consequences, run};
 use crate::cluster::{Context, ReadView};
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
@@ -122,29 +119,14 @@ pub(super) async fn place(
     action: &(dyn Fn(NewVolume) -> Action + Sync),
     options: Options,
 ) -> Result<Done> {
-    let mut reports = ctx.cluster().observed.changes();
-    let mut attempts = 0;
-    while attempts < MAX_ATTEMPTS {
-        let mut view = ctx.read_view().await?;
-        let (new, placement) = match draft(&mut view, name, spec, needs).await {
-            Ok(draft) => draft,
-            Err(error) => {
-                retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
-                continue;
-            }
-        };
-        let steps = describe(&new);
-        let action = action(new);
-        if options.dry_run {
-            return preview(&mut view, &action, PlanDetails::new(steps, placement)).await;
-        }
-        drop(view);
-        if let Some(outcome) = propose_placed(ctx, action).await? {
-            return Ok(Done::Applied(outcome));
-        }
-        attempts += 1;
-    }
-    Err(contended())
+    let running = run(ctx, options, |attempt| {
+        Box::pin(async move {
+            let (new, placement) = draft(attempt.view().await?, name, spec, needs).await?;
+            let steps = describe(&new);
+            Ok(Draft::new(action(new), steps).placed(placement))
+        })
+    });
+    running.await
 }
 
 /// Checks a number of replicas.

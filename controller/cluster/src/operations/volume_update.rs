@@ -15,10 +15,7 @@ use stor_input::duration;
 use super::lookup::require_volume;
 use super::placing::inventory;
 use super::volume_create::min_in_sync;
-use super::{
-    Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, class_change, contended, plan,
-    preview, propose_placed,
-};
+use super::{Attempt, Done, Draft, Explanation, OperationError, Options, Result, Running, class_change, run};
 use crate::cluster::{Context, DesiredChanges, ReadView};
 
 /// Changes the size, the minimum of in-sync replicas, the properties, the limits or the class of a volume.
@@ -43,35 +40,37 @@ pub fn update<'a>(
                 "a change must set exactly one of size_bytes, min_in_sync, properties, limits and class",
             ));
         }
-        if let Some(class) = &wanted.class {
-            return class_change::change_class(ctx, name, class, expect, options).await;
+        let running = run(ctx, options, |attempt| match &wanted.class {
+            Some(class) => Box::pin(class_change::draft(attempt, name, class, expect, options)),
+            None => Box::pin(draft(attempt, name, wanted, expect)),
+        });
+        let done = running.await?;
+        let mut keys = wanted.properties.iter().flat_map(BTreeMap::keys);
+        // Also if nothing has changed: this may be the retry of a request that was interrupted here.
+        if matches!(done, Done::Applied(_)) && keys.any(|key| drbd_device::is_property(key)) {
+            notify_attached_nodes(ctx, name).await?;
         }
-        let bytes = wanted.size_bytes.map(size::check_volume).transpose();
-        let bytes = bytes.map_err(OperationError::invalid)?;
-        for _ in 0..MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
-            let volume = require_volume(&mut view, name).await?;
-            let (action, steps) = match (bytes, wanted.limits, &wanted.properties) {
-                (Some(bytes), ..) => grow_to(&mut view, &volume, expect, bytes).await?,
-                (None, Some(limits), _) => set_limits(&volume, expect, limits),
-                (None, None, Some(properties)) => set_properties(&volume, expect, properties)?,
-                (None, None, None) => set_min_in_sync(&volume, expect, wanted.min_in_sync)?,
-            };
-            if options.dry_run {
-                return preview(&mut view, &action, plan(steps)).await;
-            }
-            drop(view);
-            if let Some(outcome) = propose_placed(ctx, action).await? {
-                let mut keys = wanted.properties.iter().flat_map(BTreeMap::keys);
-                // Also if nothing has changed: this may be the retry of a request that was interrupted here.
-                if keys.any(|key| drbd_device::is_property(key)) {
-                    notify_attached_nodes(ctx, name).await?;
-                }
-                return Ok(Done::Applied(outcome));
-            }
-        }
-        Err(contended())
+        Ok(done)
     })
+}
+
+async fn draft(
+    attempt: &mut Attempt<'_>,
+    name: &str,
+    wanted: &VolumeChange,
+    expect: Option<u64>,
+) -> Result<Draft> {
+    let bytes = wanted.size_bytes.map(size::check_volume).transpose();
+    let bytes = bytes.map_err(OperationError::invalid)?;
+    let view = attempt.view().await?;
+    let volume = require_volume(view, name).await?;
+    let (action, steps) = match (bytes, wanted.limits, &wanted.properties) {
+        (Some(bytes), ..) => grow_to(view, &volume, expect, bytes).await?,
+        (None, Some(limits), _) => set_limits(&volume, expect, limits),
+        (None, None, Some(properties)) => set_properties(&volume, expect, properties)?,
+        (None, None, None) => set_min_in_sync(&volume, expect, wanted.min_in_sync)?,
+    };
+    Ok(Draft::new(action, steps))
 }
 
 /// Sends the volume's desired state to the nodes where it is attached. A change of properties marks no node as

@@ -21,7 +21,7 @@ pub(super) async fn prune(
     };
     let Some(schedule) = schedule::named(conn, &run.schedule)
         .await?
-        .filter(|one| one.id == run.schedule_id)
+        .filter(|one| one.id == run.schedule_id && !one.is_unconfirmed)
     else {
         return Ok(None);
     };

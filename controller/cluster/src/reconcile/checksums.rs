@@ -8,7 +8,7 @@ use stor_catalogue::feature_version::CHECKSUMS;
 use stor_catalogue::pool::{self, PoolCounters, PoolErrorsObserved};
 use stor_catalogue::scrub::StartScrub;
 use stor_catalogue::snapshot::{self, SnapshotChecked, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
-use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::volume::Volume;
 use stor_catalogue::{Action, cluster};
 use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
@@ -39,10 +39,7 @@ impl Recorder {
             return Ok(Vec::new());
         }
         let mut actions = pool_errors(conn, observed).await?;
-        for volume in volumes
-            .iter()
-            .filter(|one| one.phase == VolumePhase::Available && !one.maybe_stale)
-        {
+        for volume in volumes.iter().filter(|one| one.is_steady()) {
             actions.extend(conversion(volume, observed));
             actions.extend(lost_sectors(volume, observed));
             if self.has_new_dispute(volume, observed) || may_have_unlisted(volume, observed) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stor_catalogue::Action;
 use stor_catalogue::attachment::{Attachment, ChangeSecondary, SecondaryChange};
-use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::volume::Volume;
 use stor_decisions::drbd_device;
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::DeviceUse;
@@ -14,9 +14,7 @@ use crate::mutations::Mutation;
 
 /// Returns the commands for volumes with secondary attachments.
 pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime: Duration) -> Vec<Action> {
-    let verified = volumes
-        .iter()
-        .filter(|volume| !volume.maybe_stale && volume.phase == VolumePhase::Available);
+    let verified = volumes.iter().filter(|volume| volume.is_steady());
     let mut actions = Vec::new();
     for volume in verified {
         let change = |node: &str, attachment: &Attachment, change| {

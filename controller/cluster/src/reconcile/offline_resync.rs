@@ -18,7 +18,7 @@ use stor_catalogue::Action;
 use stor_catalogue::attachment::{Attach, Detach, Purpose};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
-use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::policy::Timeouts;
@@ -344,7 +344,7 @@ fn has_removable_replica(volume: &Volume, observed: &Observations) -> bool {
 
 /// Whether an engine may be started: the volume is available, and its row is not older than its data.
 fn is_row_current(volume: &Volume, observed: &Observations) -> bool {
-    volume.phase == VolumePhase::Available && !volume.maybe_stale && observed.ahead_of(&volume.row).is_none()
+    volume.is_steady() && observed.ahead_of(&volume.row).is_none()
 }
 
 /// Whether only a maintenance engine can fence the engine of a force-detached node.

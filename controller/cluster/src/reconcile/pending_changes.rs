@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
 use stor_catalogue::replica::{RemoveReplica, ReplicaPhase};
-use stor_catalogue::volume::{DeleteVolume, GrowVolume, TrashVolume, Volume, VolumePhase, WithSnapshots};
+use stor_catalogue::volume::{
+    DeleteVolume, ForcedDelete, GrowVolume, TrashVolume, Volume, VolumePhase, WithSnapshots,
+};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
+use stor_decisions::placement;
 use stor_decisions::verdict::is_rolled_back;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{Change, EjectReason, SyncState, decide};
+use stor_replication::volume_row::{Change, SyncState, decide};
 
 /// Removes replicas whose removal was still pending when their engine stopped. After a clean shutdown they
 /// are removed once the remaining replicas are online. Otherwise the offline resync starts an engine for
@@ -61,14 +64,17 @@ pub(super) fn remaining_are_ready(
         })
 }
 
-/// Removes replaced replicas once all other replicas are in sync. An engine verifies the
+/// Removes the replicas whose moves have finished. An engine verifies the
 /// remaining replicas before it removes an in-sync replica. In all other cases the removal is immediate, so
 /// they are checked here.
-pub(super) fn replaced(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
+pub(super) fn replaced(
+    volumes: &[Volume],
+    lost_nodes: &BTreeSet<String>,
+    observed: &Observations,
+) -> Vec<Action> {
     let due = |volume: &Volume| {
         let id = volume.row.volume;
-        let mut old = volume.replaced(&volume.row);
-        old.extend(replaced_and_full(volume));
+        let old = placement::finished_moves(volume, lost_nodes);
         let remaining_ready = remaining_are_ready(volume, &old, observed);
         let engine_verifies = |replica: &ReplicaId| {
             volume.row.owner.is_some() && volume.row.in_sync().any(|member| member == *replica)
@@ -86,28 +92,6 @@ pub(super) fn replaced(volumes: &[Volume], observed: &Observations) -> Vec<Actio
     };
     let verified = volumes.iter().filter(|volume| !volume.maybe_stale);
     verified.flat_map(due).collect()
-}
-
-/// Replaced replicas that left the in-sync set for lack of space. Their removal does not wait for the other
-/// replicas to resync: they receive no more writes, and the move was meant to free their pool.
-fn replaced_and_full(volume: &Volume) -> impl Iterator<Item = ReplicaId> + '_ {
-    let member = |id: &ReplicaId| volume.row.replicas.get(id);
-    let ready = move |id: &ReplicaId| {
-        member(id).is_some_and(|new| new.state == SyncState::InSync && !new.pending_removal)
-    };
-    let full = move |id: &ReplicaId| {
-        member(id).is_some_and(|old| {
-            matches!(
-                old.state,
-                SyncState::Stale {
-                    reason: EjectReason::NoSpace,
-                    ..
-                }
-            )
-        })
-    };
-    let moved = volume.locations.iter().filter(move |(new, _)| ready(new));
-    moved.filter_map(|(_, location)| location.replaces).filter(full)
 }
 
 /// Grows the volumes whose replicas have all reached the new size. An offline replica that is out of sync is
@@ -136,6 +120,27 @@ pub(super) fn growing(volumes: &[Volume], observed: &Observations) -> Vec<Action
         }))
     };
     volumes.iter().filter_map(action_for).collect()
+}
+
+/// Finishes the deletions that wait only for nodes that were declared lost. Their replicas become tombstones.
+pub(super) fn abandoned_deletions(volumes: &[Volume], lost_nodes: &BTreeSet<&str>) -> Vec<Action> {
+    let is_abandoned = |volume: &&Volume| {
+        let mut members = volume.row.replicas.values();
+        volume.phase == VolumePhase::Deleting && members.all(|member| lost_nodes.contains(&*member.node))
+    };
+    let action_for = |volume: &Volume| {
+        Action::DeleteVolume(DeleteVolume {
+            name: volume.name.clone(),
+            // Another volume may have got the name when this is applied.
+            expect: Some(volume.row.revision),
+            absent: false,
+            force: Some(ForcedDelete {
+                expect: volume.row.view.epoch,
+                allocated: Vec::new(),
+            }),
+        })
+    };
+    volumes.iter().filter(is_abandoned).map(action_for).collect()
 }
 
 /// Finishes the deferred deletion of volumes whose last snapshot is gone.

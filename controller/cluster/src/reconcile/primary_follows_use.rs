@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use stor_catalogue::Action;
 use stor_catalogue::attachment::{Attach, Attachment, Detach, Purpose};
-use stor_catalogue::volume::{self, Volume, VolumePhase};
+use stor_catalogue::volume::{self, Volume};
 use stor_decisions::drbd_device::{self, current_use, last_use};
 use stor_decisions::observed::{NodeReport, Observations};
 use stor_decisions::offline_use::{self, OfflineUse};
@@ -194,7 +194,7 @@ impl Switchovers {
 }
 
 fn takes_part(volume: &Volume) -> bool {
-    volume.phase == VolumePhase::Available && !volume.maybe_stale && drbd_device::name(volume).is_some()
+    volume.is_steady() && drbd_device::name(volume).is_some()
 }
 
 /// The primary, if it is not detaching, and its device was idle in its last report or its engine is gone.

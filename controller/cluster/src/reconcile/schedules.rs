@@ -80,9 +80,10 @@ pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx:
     for (id, after) in schedule::prune_pending(conn, MAX_PRUNES_PER_PASS).await? {
         if let Some(owner) = schedules.iter().find(|one| one.id == id) {
             // With a remote, retention applies to the backups, and the end of each backup deletes snapshots.
-            let expired = match owner.spec.remote {
-                Some(_) => Vec::new(),
-                None => expired(&schedule::series_of(conn, after).await?, &owner.spec),
+            let expired = if owner.spec.remote.is_some() || owner.is_unconfirmed {
+                Vec::new()
+            } else {
+                expired(&schedule::series_of(conn, after).await?, &owner.spec)
             };
             actions.push(Action::PruneSnapshots(PruneSnapshots {
                 schedule: id,

@@ -13,7 +13,7 @@ use sqlx::SqliteConnection;
 use stor_catalogue::checksums::ChecksumPhase;
 use stor_catalogue::class::{self, Class};
 use stor_catalogue::scrub::{EndScrub, Scrub, StartScrub};
-use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
 use stor_catalogue::{Action, Time, node};
 use stor_decisions::observed::Observations;
 use stor_decisions::policy::Policy;
@@ -168,7 +168,7 @@ fn can_scrub(volume: &Volume, observed: &Observations) -> bool {
         .values()
         .all(|member| member.state == SyncState::InSync && is_online(&member.node));
     let is_verifiable = volume.row.replicas.len() > 1 || volume.checksums == Some(ChecksumPhase::On);
-    volume.phase == VolumePhase::Available && !volume.maybe_stale && is_verifiable && in_sync
+    volume.is_steady() && is_verifiable && in_sync
 }
 
 /// If a scrub is due, returns when the last one started, or else when the volume was created.

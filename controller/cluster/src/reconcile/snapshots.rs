@@ -105,6 +105,27 @@ impl SnapshotGroups {
     }
 }
 
+/// Finishes the deletions that wait only for nodes that were declared lost. If such a node returns after all, it has the
+/// snapshot as an orphan.
+pub(super) fn abandoned_deletions(pending: &[Snapshot], lost_nodes: &BTreeSet<&str>) -> Vec<Action> {
+    let is_abandoned = |snapshot: &&Snapshot| {
+        let mut copies = snapshot.replicas.values();
+        snapshot.phase == SnapshotPhase::Deleting && copies.all(|copy| lost_nodes.contains(&*copy.node))
+    };
+    let mut actions = Vec::new();
+    for snapshot in pending.iter().filter(is_abandoned) {
+        actions.extend(snapshot.replicas.iter().map(|(replica, copy)| {
+            Action::SnapshotReplicasObserved(SnapshotReplicasObserved {
+                node: copy.node.clone(),
+                deleted: vec![(snapshot.id, *replica)],
+                created: Vec::new(),
+                lost: Vec::new(),
+            })
+        }));
+    }
+    actions
+}
+
 /// The stage of a snapshot, as reported by its volume's engine.
 fn stage<'a>(snapshot: &Snapshot, attached: &[Volume], observed: &'a Observations) -> Option<&'a str> {
     let volume = attached

@@ -4,8 +4,9 @@ use futures_util::future::BoxFuture;
 use stor_api::objects::{Controller, ControllerRole, Status, Volume};
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::volume::{self, VolumeFilter};
-use stor_catalogue::{backup, cluster, pool, recovery, replica, snapshot};
+use stor_catalogue::{backup, cluster, pool, protection, recovery, replica, snapshot};
 use stor_decisions::placement::evacuation;
+use stor_decisions::protection::has_backup_schedule;
 use stor_decisions::status;
 use stor_raft::MemberInfo;
 
@@ -41,6 +42,10 @@ pub fn summarize<'a>(
         let snapshots =
             snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volumes(&triage.notable)).await?;
         let schedules = schedule::summaries(view).await?;
+        let rules = protection::rules(view.rows()).await?;
+        let mut backed_up = protection::backed_up(view.rows()).await?;
+        backed_up.retain(|one| !one.is_deleted && !has_backup_schedule(one, &rules));
+        let backups_ended: Vec<_> = backed_up.into_iter().map(|one| one.name).collect();
         let mirrors = mirror::summaries(view).await?;
         let mirror_groups = mirror::group_summaries(view).await?;
         let targets = target::summaries(view).await?;
@@ -79,6 +84,7 @@ pub fn summarize<'a>(
                 .collect::<Vec<_>>(),
             snapshots: &snapshots,
             schedules: &schedules,
+            backups_ended: &backups_ended,
             targets: &targets,
             mirrors: &mirrors,
             mirror_groups: &mirror_groups,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::node::{self, Node};
+use stor_catalogue::node::{self, EvacuationMode, Node};
 use stor_catalogue::volume::{self, VolumeFilter, unfinished};
 use stor_catalogue::{Action, ca, cluster, pool, replica, snapshot};
 use stor_decisions::observed::Observations;
@@ -163,7 +163,12 @@ async fn actions(
         &unfinished.removal_pending,
         &observed,
     ));
-    actions.extend(pending_changes::replaced(&unfinished.replaced, &observed));
+    actions.extend(pending_changes::replaced(
+        &unfinished.replaced,
+        &resync.lost_nodes,
+        &observed,
+    ));
+    actions.extend(abandoned_deletions(&mut view, &nodes, &moving, &pending_snapshots).await?);
     actions.extend(pending_changes::growing(&growing, &observed));
     actions.extend(pending_changes::deferred_deletions(
         &unfinished.ready_for_deletion,
@@ -178,6 +183,29 @@ async fn actions(
     ));
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(recovery_actions(&mut view, &nodes, &observed).await?);
+    Ok(actions)
+}
+
+/// Returns the commands for the deletions that wait for a node that was declared lost.
+async fn abandoned_deletions(
+    view: &mut ReadView,
+    nodes: &[Node],
+    moving: &[replica::PendingReplica],
+    pending_snapshots: &[snapshot::Snapshot],
+) -> Result<Vec<Action>, ClusterError> {
+    let is_lost =
+        |node: &&Node| node.evacuation == Some(EvacuationMode::Lost) && !view.observations.online(&node.name);
+    let lost: BTreeSet<_> = nodes
+        .iter()
+        .filter(is_lost)
+        .map(|node| node.name.as_str())
+        .collect();
+    let waiting = moving.iter().filter(|one| lost.contains(&*one.node));
+    let ids: Vec<_> = waiting.map(|one| one.volume.to_string()).collect();
+    let mut volumes = volume::volumes(view.rows(), &ids).await?;
+    volumes.retain(|volume| !volume.maybe_stale);
+    let mut actions = snapshots::abandoned_deletions(pending_snapshots, &lost);
+    actions.extend(pending_changes::abandoned_deletions(&volumes, &lost));
     Ok(actions)
 }
 

@@ -118,9 +118,13 @@ async fn plan<'a>(
     Ok(planned)
 }
 
-fn has_risks(planned: &Planned<'_>) -> bool {
-    let mut plans = planned.iter().filter_map(|(_, result)| result.as_ref().ok());
-    plans.any(|(_, plan)| plan.risks().next().is_some())
+/// The plans of all volumes as one.
+fn combined(planned: &Planned<'_>) -> PlanDetails {
+    let mut all = PlanDetails::default();
+    for (_, plan) in planned.iter().filter_map(|(_, result)| result.as_ref().ok()) {
+        all.append(plan.clone());
+    }
+    all
 }
 
 fn table(results: Vec<(&str, api::Result<Markup>)>) -> Markup {
@@ -133,14 +137,14 @@ fn table(results: Vec<(&str, api::Result<Markup>)>) -> Markup {
     widgets::table(["Volume", "Result"], results.into_iter().map(row), "")
 }
 
-/// Returns the table of the plans, and whether any of them needs a confirmation.
+/// Returns the table of the plans, and all of them as one.
 pub(super) async fn preview(
     session: &Session,
     action: &Action,
     params: &Params,
-) -> api::Result<(Markup, bool)> {
+) -> api::Result<(Markup, PlanDetails)> {
     let planned = plan(session, action, params, true).await?;
-    let needs_confirmation = has_risks(&planned);
+    let all = combined(&planned);
     let cell = |(_, plan): (Call<()>, PlanDetails)| {
         html! {
             (confirmation::consequences(&plan))
@@ -151,12 +155,12 @@ pub(super) async fn preview(
     let cells = planned
         .into_iter()
         .map(|(volume, result)| (volume, result.map(cell)));
-    Ok((table(cells.collect()), needs_confirmation))
+    Ok((table(cells.collect()), all))
 }
 
 pub(super) async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
     let planned = plan(session, action, params, false).await?;
-    if has_risks(&planned) {
+    if combined(&planned).risks().next().is_some() {
         confirmation::require(action, &summarized(action, params))?;
     }
     let (mut results, mut attempts) = (Vec::new(), Attempts::default());
@@ -164,6 +168,7 @@ pub(super) async fn run(session: &Session, action: &Action, params: &Params) -> 
         let attempt = async {
             let (call, plan) = result?;
             confirmation::reject_existing(&plan)?;
+            let call = confirmation::bind(call, params);
             session.api.send(call).await.map(|()| widgets::badge(&"accepted"))
         };
         results.push((volume, attempts.make(session, attempt).await));

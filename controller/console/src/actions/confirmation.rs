@@ -9,6 +9,15 @@ use crate::params::Params;
 use crate::session::Session;
 use crate::{api, widgets};
 
+/// The hidden field that binds a form to the preview that it shows.
+pub(super) const CONFIRMED: &str = "confirmed";
+
+/// Has the controller refuse the call if it has a consequence that the form's preview did not show.
+pub(super) fn bind(call: Call<()>, params: &Params) -> Call<()> {
+    let shown = params.get(CONFIRMED);
+    call.confirmed((!shown.is_empty()).then(|| shown.to_owned()))
+}
+
 /// The text that confirms the action: the name of its object. `params` stand for the whole selection.
 pub(super) fn word(action: &Action, params: &Params) -> String {
     let in_title = action.title.find('{').zip(action.title.find('}'));

@@ -6,9 +6,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
-use stor_api::objects::{Page, PlanDetails};
+use stor_api::objects::{PLAN_CHANGED, Page, PlanDetails};
 use stor_api::problem::Problem;
 
+use super::confirmation::CONFIRMED;
 use super::definition::{Action, fill_path, fill_text};
 use super::field::{Field, Kind};
 use super::{bulk, confirmation, edit};
@@ -46,32 +47,31 @@ pub(super) async fn page(
         let hint = if is_bulk_edit { "unchanged" } else { field.hint };
         inputs.push(input(session, &Field { hint, ..*field }, params.get(field.name)).await);
     }
-    let muted = |text: &str| (html! { p.muted { (text) } }, false);
-    let (preview, has_risks) = match failure {
+    let muted = |text: &str| (html! { p.muted { (text) } }, None);
+    let has_risks = |plan: &PlanDetails| plan.risks().next().is_some();
+    let (preview, shown) = match failure {
         Some(problem) => {
-            // If the confirmation is missing, the user must see what it is for.
-            let planned = match problem.status {
-                400 => plan(session, action, params)
-                    .await
-                    .ok()
-                    .filter(|(_, has_risks)| *has_risks),
-                _ => None,
-            };
-            let (plan, has_risks) = planned.unwrap_or_default();
+            // If the confirmation is missing or out of date, the user must see what it is for.
+            let mut planned = None;
+            if problem.status == 400 || problem.code() == PLAN_CHANGED {
+                planned = plan(session, action, params).await.ok();
+            }
+            let (steps, shown) = planned.filter(|(_, plan)| has_risks(plan)).unzip();
             let failure = html! {
                 (widgets::problem(problem))
                 @if action.has_secrets() { p.muted { "Enter the secrets again." } }
-                (plan)
+                (steps.unwrap_or_default())
             };
-            (failure, has_risks)
+            (failure, shown)
         }
         None if action.only_reads() => muted("Nothing is changed."),
         // A preview runs while the user types, and must not try a key at a half-typed address.
         None if action.has_secrets() => muted("The settings are checked when you submit the form."),
         None if action.is_untouched(params) => muted("Change a value to see what will happen."),
-        None if action.is_complete(params) => plan(session, action, params)
-            .await
-            .unwrap_or_else(|problem| (widgets::problem(&problem), false)),
+        None if action.is_complete(params) => plan(session, action, params).await.map_or_else(
+            |problem| (widgets::problem(&problem), None),
+            |(steps, plan)| (steps, Some(plan)),
+        ),
         None => muted("Fill in the required fields to see what will happen."),
     };
     let content = html! {
@@ -89,10 +89,13 @@ pub(super) async fn page(
                     p { (widgets::chips(&volumes)) }
                 }
                 @for input in inputs { (input) }
-                div #confirmation { @if has_risks || action.confirm.is_some() {
-                    label for="confirm" { "To confirm, type " code { (widgets::text(confirmation::word(action, params))) } }
-                    input #confirm name="confirm" required autocomplete="off" spellcheck="false";
-                } }
+                div #confirmation {
+                    input type="hidden" name=(CONFIRMED) value=[shown.as_ref().map(PlanDetails::confirmation)];
+                    @if shown.as_ref().is_some_and(has_risks) || action.confirm.is_some() {
+                        label for="confirm" { "To confirm, type " code { (widgets::text(confirmation::word(action, params))) } }
+                        input #confirm name="confirm" required autocomplete="off" spellcheck="false";
+                    }
+                }
                 div.buttons {
                     button.primary.danger[action.confirm.is_some()] { (action.label) }
                     noscript { button name="intent" value="preview" formnovalidate { "Preview" } }
@@ -139,14 +142,14 @@ fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
     names
 }
 
-/// Returns the preview, and whether it has a consequence that needs a confirmation.
-async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<(Markup, bool)> {
+/// Returns the preview, and the plan that it shows.
+async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<(Markup, PlanDetails)> {
     if !bulk::selection(action, params).is_empty() {
         return bulk::preview(session, action, params).await;
     }
     let call = edit::call(session, action, params).await?;
     let plan = session.api.send(call.plan()).await?;
-    Ok((steps(&plan), plan.risks().next().is_some()))
+    Ok((steps(&plan), plan))
 }
 
 fn steps(plan: &PlanDetails) -> Markup {

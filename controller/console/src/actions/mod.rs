@@ -142,6 +142,7 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
             confirmation::require(action, params)?;
         }
     }
+    let call = confirmation::bind(call, params);
     let shown_once =
         |secret: &str| html! { p { "Save it now. It is shown only once." } (widgets::command(secret)) };
     let open = |page| {

@@ -175,6 +175,16 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_VOLUME
     },
     Action {
+        id: "volume-accept-no-backups",
+        label: "Needs no backups",
+        title: "Accept that {volume} has no backups",
+        description: "This ends the warning that the name had scheduled backups, and has none now.",
+        operation: "volumes_accept_no_backups",
+        request: "POST /volumes/{volume}/accept-no-backups",
+        command: "volume set {volume} --accept-no-backups",
+        ..ON_VOLUME
+    },
+    Action {
         id: "volume-delete",
         label: "Delete",
         title: "Delete {volume}",

@@ -46,7 +46,10 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
             "volume-delete",
         ]),
     };
-    let schedule_buttons = offer(&["schedule-join", "schedule-create"]);
+    let schedule_buttons = html! {
+        (offer(&["schedule-join", "schedule-create"]))
+        @if volume.schedules.is_empty() { (offer(&["volume-accept-no-backups"])) }
+    };
     let snapshot_buttons = html! {
         (offer(&["snapshot-create"]))
         @if !snapshots.is_empty() && !volume.retired && volume.target.is_none() { (offer(&["volume-retire"])) }

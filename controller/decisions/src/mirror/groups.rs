@@ -10,7 +10,7 @@ use std::fmt;
 use stor_backup::Description;
 use stor_backup::site::{Membership, Site};
 use stor_catalogue::mirror::{Mirror, MirrorGroup, StandbyTemplate};
-use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::volume::Volume;
 use uuid::Uuid;
 
 use super::findings::schedule_of;
@@ -248,7 +248,7 @@ pub fn members<'a>(
     volumes: &'a [Volume],
 ) -> Vec<Member<'a>> {
     let member = |(id, name): (&Uuid, &'a String)| {
-        let is_live = |one: &&Volume| one.phase != VolumePhase::Deleting && !one.deletion_deferred;
+        let is_live = |one: &&Volume| !one.is_deleted();
         let volume = volumes.iter().find(|one| one.row.volume.0 == *id).filter(is_live);
         let mut standbys = mirrors.iter().map(|(one, _)| one).filter(|one| one.is_standby());
         Member {

@@ -13,7 +13,7 @@ use stor_backup::{Description, Record};
 use stor_catalogue::backup::InPlace;
 use stor_catalogue::mirror::{AdvanceMirrors, Mirror, MirrorGroup, MirrorStep, RemoteFindings};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
-use stor_catalogue::volume::{Volume, VolumePhase};
+use stor_catalogue::volume::Volume;
 use uuid::Uuid;
 
 use findings::head;
@@ -96,9 +96,7 @@ pub fn decide(all: &All<'_>, setting: Setting<'_>) -> Vec<AdvanceMirrors> {
 
 impl Facts<'_> {
     fn is_usable(&self) -> bool {
-        !self.volume.maybe_stale
-            && self.volume.phase == VolumePhase::Available
-            && !self.volume.deletion_deferred
+        self.volume.is_steady() && !self.volume.deletion_deferred
     }
 
     fn expected(&self) -> (stor_replication::ids::VolumeId, u64) {

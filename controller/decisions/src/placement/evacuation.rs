@@ -110,6 +110,8 @@ pub enum EvacuationAction {
     /// The replica is itself a replacement and has no data yet. Remove it, so that the original is replaced
     /// elsewhere.
     Abandon(Box<Action>),
+    /// No node can take a replacement, so the new replica of a move becomes the replacement.
+    Redirect(Box<Action>),
     /// No action is possible. Holds the reason.
     Blocked(String),
 }
@@ -237,7 +239,7 @@ fn choose_action(
                 .into(),
         );
     }
-    if volume.phase != VolumePhase::Available || volume.maybe_stale {
+    if !volume.is_steady() {
         return EvacuationAction::Blocked(
             "the volume is being created, is being deleted, or is locked".into(),
         );
@@ -295,6 +297,9 @@ fn choose_action(
     let occupied = if lost { &without } else { volume };
     match placement::place_additional(occupied, class, &constraints, nodes) {
         Err(rejection) => {
+            if abandoned && let Some(action) = placement::redirect_move(volume, replica, class, nodes) {
+                return EvacuationAction::Redirect(Box::new(action));
+            }
             let each: Vec<String> = rejection
                 .decisions
                 .iter()

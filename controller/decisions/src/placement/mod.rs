@@ -11,6 +11,7 @@ pub mod evacuation;
 pub mod failed_pools;
 mod from_snapshot;
 mod inventory;
+mod moves;
 mod ranking;
 pub mod rebalance;
 mod replica_count;
@@ -24,6 +25,7 @@ pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_plac
 pub use class_change::{Step, add_planned_replica, plan_class_change};
 pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
 pub use inventory::{DEFAULT_REPLICAS, nodes, outdated_rules, placement_spec};
+pub use moves::{finished_moves, redirect_move};
 pub use replica_count::{plan_replica_count, staying_replicas};
 
 use std::collections::{BTreeMap, BTreeSet};

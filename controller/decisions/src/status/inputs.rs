@@ -34,6 +34,8 @@ pub struct StatusInputs<'a> {
     pub snapshots: &'a [Snapshot],
     /// All snapshot schedules, as API objects.
     pub schedules: &'a [Schedule],
+    /// The volumes whose names have had scheduled backups, and have none now.
+    pub backups_ended: &'a [String],
     /// All targets, as API objects.
     pub targets: &'a [stor_api::objects::Target],
     /// All mirrors, as API objects.

@@ -151,7 +151,8 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
         .unwrap_or_default();
     let (code, severity, problem, remedy) = if let Some(conflict) = &mirror.conflict {
         let remedy = format!(
-            "in the cluster whose data is to be set aside, detach the volume and run storctl mirror rejoin {name}"
+            "in the cluster whose data is to be set aside, detach the volume and run storctl mirror rejoin {name}; \
+             if the other cluster no longer exists, keep this data: storctl mirror promote {name} --force"
         );
         (
             "MIRROR_CONFLICT",

@@ -56,6 +56,7 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
     };
     schedule.created = row.created.to_string();
     schedule.revision = row.revision;
+    schedule.retention_unconfirmed = row.is_unconfirmed;
     schedule
 }
 
@@ -81,6 +82,20 @@ fn missed(row: &row::Schedule, next: Option<Timestamp>, now: Timestamp) -> Optio
     Some(format!(
         "the runs from {since} until before {planned} were skipped"
     ))
+}
+
+/// The check for a volume whose name has had scheduled backups, and has none now.
+pub(super) fn backups_ended(name: &String) -> Check {
+    check(
+        "BACKUPS_ENDED",
+        Severity::Warning,
+        format!("volume {name} had scheduled backups under this name, but no schedule backs it up now"),
+        format!("volume/{name}"),
+        &format!(
+            "add it to a schedule: storctl volume set {name} --property stor/schedule=SCHEDULE; if it needs no \
+             backups: storctl volume set {name} --accept-no-backups"
+        ),
+    )
 }
 
 /// Returns the checks for all schedules.
@@ -118,6 +133,19 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                 format!("schedule {name} could not {failed}{others}: {reason}"),
                 &format!(
                     "fix the causes that storctl schedule describe {name} lists, then wait for the next run{now}"
+                ),
+            );
+        }
+        if schedule.retention_unconfirmed {
+            warn(
+                "RETENTION_UNCONFIRMED",
+                format!(
+                    "schedule {name} prunes nothing, because its retention comes from a restored catalogue"
+                ),
+                &format!(
+                    "check its rules with storctl schedule describe {name}, then confirm or correct them: storctl \
+                     schedule set {name} --keep {}",
+                    schedule.keep
                 ),
             );
         }

@@ -232,6 +232,7 @@ fn status(row: &Volume, observed: &Observations, controllers: Vec<Controller>) -
     let nodes = ["s1", "s2", "k1"].map(|name| super::node(&node_row(name, Some("0.1.0")), observed));
     let pools = ["s1", "s2"].map(|node| super::pool(&pool_row(node), observed));
     super::status(super::StatusInputs {
+        backups_ended: &[],
         cluster_id: "id".into(),
         controllers,
         nodes: &nodes,

@@ -168,8 +168,9 @@ pub fn sources_to_check(
     observed: &Observations,
 ) -> Vec<ReplicaId> {
     let mut online = readers(snapshot, volume, observed);
-    online.retain(|one| one.is_online);
+    // An offline replica counts, because a rollback waits for it if the source is damaged.
     let can_repair = online.len() > 1 && volume.is_some_and(Volume::has_checksums);
+    online.retain(|one| one.is_online);
     online.retain(|one| {
         can_repair && sources.contains(&one.id) && (sources.len() == 1 || !one.verdict.is_intact())
     });

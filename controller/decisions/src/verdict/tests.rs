@@ -186,7 +186,7 @@ fn a_source_is_checked_if_it_is_alone_or_not_good_and_another_can_repair_it() {
         (["good", "good"], &BOTH[..], &[][..]),
         (["good", "no table"], &BOTH, &BOTH[1..]),
         (["good", "good"], &BOTH[..1], &BOTH[..1]),
-        (["good", "offline"], &BOTH[..1], &[]),
+        (["good", "offline"], &BOTH[..1], &BOTH[..1]),
     ] {
         let (snapshot, observed) = snapshot(known);
         assert_eq!(

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as InitError, RaftError};
-use sqlx::SqlitePool;
+use sqlx::{Connection as _, SqliteConnection, SqlitePool};
 use stor_host::lock;
 use stor_host::log_limit::SharedLogLimiter;
 use tokio::sync::{mpsc, watch};
@@ -30,7 +31,7 @@ use crate::node::leadership_check::LeadershipChecks;
 use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
 use crate::peer::MemberRecord;
 use crate::snapshot::{SnapshotStore, copy_database};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, Writer};
 use crate::type_config::TypeConfig;
 use crate::{Application, Leadership, OpenError, Options, PeerInfo};
 
@@ -94,6 +95,7 @@ pub(crate) struct Inner<A: Application> {
     /// Ensures that only one snapshot is received at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
     pub(crate) leadership_checks: LeadershipChecks,
+    writer: std::sync::Weak<Writer>,
     readers: SqlitePool,
     readers_for_clients: SqlitePool,
     applied: watch::Receiver<u64>,
@@ -134,7 +136,7 @@ impl<A: Application> Node<A> {
             applied,
             guard.clone(),
         );
-        let applied_index = machine.subscribe_applied();
+        let (applied_index, writer) = (machine.subscribe_applied(), machine.writer());
         let store = start_log(&directory.log(), log, &log_state, guard);
         let channels = Channels::new(&options.trust);
         let contacts = Contacts::default();
@@ -164,6 +166,7 @@ impl<A: Application> Node<A> {
             stop.clone(),
         ));
         let inner = Inner {
+            writer,
             readers: readers(&catalogue),
             readers_for_clients: readers(&catalogue),
             options,
@@ -209,6 +212,28 @@ impl<A: Application> Node<A> {
     /// of [`Node::reader`].
     pub fn reader_for_clients(&self) -> &SqlitePool {
         &self.inner.readers_for_clients
+    }
+
+    /// Lets `work` change the catalogue in a transaction that is rolled back. It gets the index of the next entry. No
+    /// entry is applied meanwhile, so it must be brief. Cancel-safe.
+    pub async fn rehearse<T: Send + 'static>(
+        &self,
+        work: impl for<'c> FnOnce(&'c mut SqliteConnection, u64) -> BoxFuture<'c, sqlx::Result<T>>
+        + Send
+        + 'static,
+    ) -> sqlx::Result<T> {
+        let (writer, applied) = (self.inner.writer.upgrade(), self.applied());
+        // A task of its own reaches the rollback even if the caller goes away.
+        let rehearsal = tokio::spawn(async move {
+            let writer = writer.ok_or(sqlx::Error::PoolClosed)?;
+            let mut conn = writer.conn.lock().await;
+            let next = *applied.borrow() + 1;
+            let mut transaction = conn.begin_with("BEGIN IMMEDIATE").await?;
+            let result = work(&mut transaction, next).await;
+            transaction.rollback().await?;
+            result
+        });
+        rehearsal.await.unwrap_or(Err(sqlx::Error::PoolClosed))
     }
 
     /// Subscribes to the current leader and to leadership changes.

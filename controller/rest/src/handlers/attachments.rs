@@ -12,7 +12,6 @@ use stor_decisions::status;
 
 use super::volume_items::Items;
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
-use crate::problem::Failure;
 use crate::response::{HandlerResult, created, dry_run, no_content, object, paginate};
 
 /// List attachments, optionally filtered by volume or node.
@@ -106,8 +105,7 @@ pub(super) async fn delete(
     if let Done::Planned(planned) = attach::detach(&ctx, &name, &node, options.into()).await? {
         return Ok(dry_run(&planned));
     }
-    let read_failed = |error| Failure::from(error).after_change();
-    let mut view = ctx.read_view().await.map_err(read_failed)?;
+    let mut view = ctx.read_view().await?;
     let Some(row) = volume::volume_named(view.rows(), &name).await? else {
         return Ok(no_content());
     };

@@ -7,23 +7,20 @@ use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Limi
 use stor_api::problem::Problem;
 use stor_catalogue::ceiling::SetCeiling;
 use stor_catalogue::class::{self, ChangeClass, DeleteClass, StoredClassSpec};
-use stor_catalogue::outcome::Kind;
+use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Rejected};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::class_timeouts;
 use stor_cluster::operations::transport::check_transport;
 use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::operations::volume_format::check_sector_size;
+use stor_cluster::operations::{Draft, OperationError, class_timeouts, run};
 use stor_decisions::placement::DEFAULT_REPLICAS;
 use stor_decisions::status;
 use stor_input::duration::MAX_KEEP_DELETED;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page, plan_of};
-
-/// Maximum number of attempts for a change of a class that conflicts with concurrent ones.
-const MAX_CHANGE_ATTEMPTS: u32 = 8;
+use crate::response::{HandlerResult, change, created, finish, no_content, object, page};
 
 /// List classes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
@@ -78,14 +75,14 @@ pub(super) async fn create(
     .await
 }
 
-fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
-    name::check(name::Kind::Class, &spec.name).map_err(Failure::invalid)?;
+fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
+    name::check(name::Kind::Class, &spec.name).map_err(OperationError::invalid)?;
     if let Some(pool) = &spec.pool {
-        name::check(name::Kind::Pool, pool).map_err(Failure::invalid)?;
+        name::check(name::Kind::Pool, pool).map_err(OperationError::invalid)?;
     }
-    name::check_tags(&spec.tags).map_err(Failure::invalid)?;
+    name::check_tags(&spec.tags).map_err(OperationError::invalid)?;
     for key in [&spec.spread, &spec.together].into_iter().flatten() {
-        name::check_property_key(key).map_err(Failure::invalid)?;
+        name::check_property_key(key).map_err(OperationError::invalid)?;
     }
     if let Some(transport) = &spec.transport {
         check_transport(transport)?;
@@ -96,7 +93,7 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, Failure> {
         check_replicas(spec.replicas)?
     };
     if spec.keep_deleted_seconds > Some(MAX_KEEP_DELETED) {
-        return Err(Failure::invalid(format!(
+        return Err(OperationError::invalid(format!(
             "keep_deleted_seconds must be at most {MAX_KEEP_DELETED}"
         )));
     }
@@ -133,49 +130,38 @@ pub(super) async fn set(
     IfMatch(expect): IfMatch,
     Body(update): Body<ClassChange>,
 ) -> HandlerResult {
-    let mut attempts = 1;
-    loop {
-        let row = class::class(ctx.read_view().await?.rows(), &name).await?;
-        let row = row.ok_or_else(|| Failure::not_found(Kind::Class, &name))?;
-        let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
-        changed.sector_size = update.sector_size.or(row.spec.sector_size);
-        changed.checksums = update.checksums.or(row.spec.checksums.map(Checksums::from));
-        changed.silence_timeout_ms = update.silence_timeout_ms.unwrap_or(row.spec.timeouts.silence_ms);
-        changed.request_timeout_ms = update.request_timeout_ms.unwrap_or(row.spec.timeouts.request_ms);
-        changed.locality = update
-            .locality
-            .or(row.spec.locality.then_some(Locality::BestEffort));
-        changed.keep_deleted_seconds = update.keep_deleted_seconds.or(row.spec.keep_deleted);
-        let spec = validate(changed)?;
-        let changes = spec.changes_from(&row.spec);
-        // The command replaces all settings, so it must not overwrite a concurrent change.
-        let action = Action::ChangeClass(ChangeClass {
-            spec,
-            expect: expect.or(Some(row.revision)),
-        });
-        let reply = if options.dry_run {
-            ctx.read_view().await?.check(&action).await?
-        } else {
-            ctx.propose(action.clone()).await?
-        };
-        if matches!(reply, Err(Rejected::Revision { .. }))
-            && expect.is_none()
-            && attempts < MAX_CHANGE_ATTEMPTS
-        {
-            attempts += 1;
-            continue;
-        }
-        let outcome = reply?;
-        if options.dry_run {
+    let (name, update) = (&name, &update);
+    let running = run(&ctx, options.into(), |attempt| {
+        Box::pin(async move {
+            let row = class::class(attempt.view().await?.rows(), name).await?;
+            let row = row.ok_or_else(|| OperationError::NotFound(Object::new(Kind::Class, name)))?;
+            let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
+            changed.sector_size = update.sector_size.or(row.spec.sector_size);
+            changed.checksums = update.checksums.or(row.spec.checksums.map(Checksums::from));
+            changed.silence_timeout_ms = update.silence_timeout_ms.unwrap_or(row.spec.timeouts.silence_ms);
+            changed.request_timeout_ms = update.request_timeout_ms.unwrap_or(row.spec.timeouts.request_ms);
+            changed.locality = update
+                .locality
+                .or(row.spec.locality.then_some(Locality::BestEffort));
+            changed.keep_deleted_seconds = update.keep_deleted_seconds.or(row.spec.keep_deleted);
+            let spec = validate(changed)?;
+            let changes = spec.changes_from(&row.spec);
+            // The command replaces all settings, so it must not overwrite a concurrent change.
+            let action = Action::ChangeClass(ChangeClass {
+                spec,
+                expect: expect.or(Some(row.revision)),
+            });
             let steps = changes
                 .iter()
                 .map(|change| format!("change {change} in class {name}"));
-            return plan_of(&mut ctx.read_view().await?, (&action, &outcome), steps.collect()).await;
-        }
-        return show_class(&ctx, &name, StatusCode::OK)
-            .await
-            .map_err(Failure::after_change);
-    }
+            let draft = Draft::new(action, steps.collect());
+            Ok(match expect {
+                Some(_) => draft,
+                None => draft.again_if(|rejected| matches!(rejected, Rejected::Revision { .. })),
+            })
+        })
+    });
+    finish(running.await?, |_| show_class(&ctx, name, StatusCode::OK)).await
 }
 
 /// Replace the I/O ceiling for each volume of a class. It applies to attached volumes immediately.

@@ -48,9 +48,9 @@ pub(super) async fn create(
         (Done::Planned(plan), _) => return Ok(Json(plan).into_response()),
         (Done::Applied(outcome), id) => (outcome, id.to_string()),
     };
-    let all = summaries(&ctx).await.map_err(Failure::after_change)?;
+    let all = summaries(&ctx).await?;
     let group = all.into_iter().find(|one| one.id == id);
-    let group = group.ok_or_else(|| Failure::not_found(Kind::MirrorGroup, &spec.name).after_change())?;
+    let group = group.ok_or_else(|| Failure::not_found(Kind::MirrorGroup, &spec.name))?;
     Ok((created(&outcome), Json(group)).into_response())
 }
 

@@ -69,9 +69,7 @@ pub(super) async fn create(
 ) -> HandlerResult {
     match mirror::create(&ctx, &spec, options.into()).await? {
         Done::Planned(plan) => Ok(Json(plan).into_response()),
-        Done::Applied(outcome) => show(&ctx, &spec.name, created(&outcome))
-            .await
-            .map_err(Failure::after_change),
+        Done::Applied(outcome) => show(&ctx, &spec.name, created(&outcome)).await,
     }
 }
 
@@ -149,7 +147,7 @@ async fn switch(
     };
     let mut body = MirrorsSwitched::default();
     body.warnings = warnings;
-    body.mirrors = summaries(ctx).await.map_err(Failure::after_change)?;
+    body.mirrors = summaries(ctx).await?;
     body.mirrors.retain(|one| names.contains(&one.name));
     Ok((StatusCode::ACCEPTED, Json(body)).into_response())
 }

@@ -126,6 +126,11 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(volume_update::rename), Operator, OwnObjects)
         .route(endpoint!(volume_protection::protect), Operator, OwnObjects)
         .route(endpoint!(volume_protection::unprotect), Operator, OwnObjects)
+        .route(
+            endpoint!(volume_protection::accept_no_backups),
+            Operator,
+            OwnObjects,
+        )
         .route(endpoint!(volume_delete::tombstones), Viewer, NoTenants)
         .route(endpoint!(volumes::replicas_of), Viewer, OwnObjects)
         .route(endpoint!(replicas::create), Operator, NoTenants)

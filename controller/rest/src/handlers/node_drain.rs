@@ -5,18 +5,13 @@ use axum::http::StatusCode;
 use stor_api::objects::NodeDetails;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::node::{self, EvacuateNode, EvacuationMode};
-use stor_catalogue::outcome::Kind;
-use stor_catalogue::snapshot::{self, SnapshotFilter};
+use stor_catalogue::node::{EvacuateNode, EvacuationMode};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::target;
-use stor_cluster::reconcile;
-use stor_decisions::placement::evacuation;
+use stor_cluster::operations::evacuation;
 
 use super::nodes::show_node;
 use crate::extract::{MutationOptions, Params, PathParams};
-use crate::problem::Failure;
-use crate::response::{HandlerResult, plan_with_loss};
+use crate::response::{HandlerResult, finish};
 
 /// Drain a node.
 ///
@@ -46,14 +41,6 @@ pub(super) async fn lost(
     PathParams(name): PathParams<String>,
     Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
-    if ctx.read_view().await?.end().online(&name) {
-        let title = format!("node {name} is connected");
-        return Err(Failure::conflict("state", title)
-            .because("Only an offline node can be declared lost.")
-            .remedy(format!(
-                "to move its replicas to other nodes, run: storctl node drain {name}"
-            )));
-    }
     evacuate(&ctx, name, options, EvacuationMode::Lost).await
 }
 
@@ -63,78 +50,8 @@ async fn evacuate(
     options: MutationOptions,
     cause: EvacuationMode,
 ) -> HandlerResult {
-    if options.dry_run {
-        let mut view = ctx.read_view().await?;
-        let found = node::node(view.rows(), &name).await?;
-        let node = found.ok_or_else(|| Failure::not_found(Kind::Node, &name))?;
-        let lost = cause == EvacuationMode::Lost;
-        let targets = [evacuation::EvacuatedNode {
-            node: node.name,
-            lost,
-        }];
-        let failures = reconcile::failures(ctx.cluster(), &mut view).await?;
-        let steps = reconcile::plan_evacuation(&mut view, &targets, &failures).await?;
-        let mut steps: Vec<String> = steps
-            .iter()
-            .filter(|step| step.node == name)
-            .map(describe_step)
-            .collect();
-        let snapshots = snapshot::snapshots(view.rows(), SnapshotFilter::StoredOn(&name, None)).await?;
-        steps.extend(snapshots.iter().map(|one| {
-            let title = one.full_name();
-            format!(
-                "remove the replica of snapshot {title} on {name} once every replica of the volume has the \
-                 snapshot"
-            )
-        }));
-        let targets = target::summaries_of(&mut view, Some(&name)).await?;
-        steps.extend(targets.iter().map(|one| match one.standby.first() {
-            _ if one.gateway.as_ref() != Some(&name) => {
-                format!("wait until target {} serves again: {}", one.name, one.reason)
-            }
-            Some(next) => format!("move target {} from {name} to {next}", one.name),
-            None => format!(
-                "leave target {} on {name} because it cannot be moved: {}",
-                one.name, one.reason
-            ),
-        }));
-        let loss = format!("The replicas on node {name} will be given up, and rebuilt from the others.");
-        return Ok(plan_with_loss(steps, lost.then_some(loss)));
-    }
-    let action = Action::EvacuateNode(EvacuateNode {
-        name: name.clone(),
-        mode: Some(cause),
-    });
-    ctx.propose(action).await??;
-    show_node(ctx, &name, StatusCode::ACCEPTED).await
-}
-
-fn describe_step(step: &evacuation::Step) -> String {
-    let evacuation::Step {
-        volume, node, action, ..
-    } = step;
-    match action {
-        evacuation::EvacuationAction::Replace(_, to, pool) => {
-            format!("move the replica of volume {volume} from {node} to {to} (pool {pool})")
-        }
-        evacuation::EvacuationAction::InProgress(progress) => {
-            format!("continue with volume {volume}: {progress}")
-        }
-        evacuation::EvacuationAction::PendingRemoval => {
-            format!("continue with volume {volume}: its engine is removing the replica")
-        }
-        evacuation::EvacuationAction::Kept(reason) => {
-            format!("keep the replica of volume {volume} on {node}: {reason}")
-        }
-        evacuation::EvacuationAction::Abandon(_) => {
-            format!(
-                "abandon the incomplete replica of volume {volume} on {node} and create it on another node"
-            )
-        }
-        evacuation::EvacuationAction::Blocked(reason) => {
-            format!("leave the replica of volume {volume} on {node} because it cannot be moved: {reason}")
-        }
-    }
+    let done = evacuation::evacuate(ctx, &name, cause, options.into()).await?;
+    finish(done, |_| show_node(ctx, &name, StatusCode::ACCEPTED)).await
 }
 
 /// Allow replicas on a drained node again. Replicas that have moved stay where they are, and moves in

@@ -6,16 +6,16 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use stor_api::objects::{MappingsChange, OidcClient, OidcSettings, PlanDetails, TokenRole};
+use stor_api::objects::{MappingsChange, OidcClient, OidcSettings, TokenRole};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, login};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::consequences;
+use stor_cluster::operations::{Draft, submit};
 use stor_oidc::Provider;
 
 use crate::extract::{Body, MutationOptions, NoParams, Params};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, dry_run, no_content, object};
+use crate::response::{HandlerResult, change, finish, no_content, object};
 
 /// Time limit for each request to the provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -183,15 +183,8 @@ async fn store(
     );
     let settings = Some(Box::new(settings));
     let action = Action::SetOidc { settings, expect };
-    if !options.dry_run {
-        return change(ctx, options, action, step, |_| show(ctx)).await;
-    }
-    let (mut view, mut plan) = (ctx.read_view().await?, PlanDetails::new(vec![step], Vec::new()));
-    plan.notes = notes;
-    let outcome = view.check(&action).await??;
-    Ok(dry_run(
-        &consequences::complete(&mut view, (&action, &outcome), plan).await?,
-    ))
+    let draft = Draft::new(action, vec![step]).with_notes(notes);
+    finish(submit(ctx, options.into(), draft).await?, |_| show(ctx)).await
 }
 
 /// Remove the OpenID provider, and end the sessions of its users.

@@ -8,12 +8,13 @@ use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::{Action, cluster};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::{Done, Draft, submit};
 use stor_cluster::reconcile;
 use stor_decisions::placement::rebalance::Move;
 
 use crate::extract::{Body, MutationOptions, NoParams, Params};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, plan};
+use crate::response::{HandlerResult, change, dry_run};
 
 /// Default number of concurrent replica moves.
 const DEFAULT_MAX_MOVES: u32 = 4;
@@ -51,13 +52,19 @@ pub(super) async fn start(
     // A dry run and a balanced cluster propose nothing, but report the same rejections.
     ctx.read_view().await?.check(&action).await??;
     let state = state(&ctx).await?;
-    if options.dry_run {
-        return Ok(plan(state.planned.iter().map(step).collect()));
+    let steps = state.planned.iter().map(step).collect();
+    let is_balanced = state.planned.is_empty() && !state.running;
+    let draft = if is_balanced {
+        Draft::unchanged()
+    } else {
+        Draft::new(action, steps).continuing()
+    };
+    if let Done::Planned(plan) = submit(&ctx, options.into(), draft).await? {
+        return Ok(dry_run(&plan));
     }
-    if state.planned.is_empty() && !state.running {
+    if is_balanced {
         return Ok(Json(state).into_response());
     }
-    ctx.propose(action).await??;
     let started = Rebalance {
         running: true,
         ..state

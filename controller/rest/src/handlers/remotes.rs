@@ -11,7 +11,6 @@ use stor_cluster::operations::{Done, remote};
 use stor_decisions::status;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
-use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, dry_run, no_content, object, paginate};
 
 /// List remotes, sorted by name.
@@ -60,9 +59,7 @@ pub(super) async fn create(
     let name = request.name.clone();
     match remote::create(&ctx, request, options.into()).await? {
         (Done::Planned(planned), _) => Ok(dry_run(&planned)),
-        (Done::Applied(outcome), warning) => show(&ctx, &name, created(&outcome), warning)
-            .await
-            .map_err(Failure::after_change),
+        (Done::Applied(outcome), warning) => show(&ctx, &name, created(&outcome), warning).await,
     }
 }
 
@@ -79,9 +76,7 @@ pub(super) async fn set(
 ) -> HandlerResult {
     match remote::change(&ctx, &name, request, expect, options.into()).await? {
         (Done::Planned(planned), _) => Ok(dry_run(&planned)),
-        (Done::Applied(_), warning) => show(&ctx, &name, StatusCode::OK, warning)
-            .await
-            .map_err(Failure::after_change),
+        (Done::Applied(_), warning) => show(&ctx, &name, StatusCode::OK, warning).await,
     }
 }
 

@@ -13,6 +13,7 @@ use stor_catalogue::schedule::{
 use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::schedule::summary;
+use stor_cluster::operations::{Draft, submit};
 use stor_decisions::schedule::requested_run;
 use uuid::Uuid;
 
@@ -22,7 +23,7 @@ use crate::extract::{
     Body, IfMatch, ListParams, MutationOptions, NoParams, ObjectChange, Params, PathParams,
 };
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page};
+use crate::response::{HandlerResult, change, created, finish, no_content, object, page};
 
 async fn to_api(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
     let mut item = summary(view.rows(), row).await?;
@@ -137,6 +138,13 @@ pub(super) async fn set(
     Body(request): Body<ScheduleChange>,
 ) -> HandlerResult {
     let row = changeable(&ctx, caller, &name).await?;
+    let rules = [
+        request.keep,
+        request.keep_daily,
+        request.keep_weekly,
+        request.keep_monthly,
+    ];
+    let confirms = row.is_unconfirmed && rules.iter().any(Option::is_some);
     let (spec, next_run) = schedule_spec::of_change(row.spec, request)?;
     let volumes = volumes(&mut ctx.read_view().await?, &name, &spec.target)
         .await?
@@ -153,10 +161,10 @@ pub(super) async fn set(
         // The command carries all settings, and would otherwise undo a concurrent change.
         expect: expect.unwrap_or(row.revision),
     });
-    change(&ctx, options, action, step, |_| {
-        show_schedule(&ctx, &name, StatusCode::OK)
-    })
-    .await
+    let mut actions = vec![action];
+    actions.extend(confirms.then(|| Action::ConfirmRetention { name: name.clone() }));
+    let done = submit(&ctx, options.into(), Draft::of_several(actions, vec![step])).await?;
+    finish(done, |_| show_schedule(&ctx, &name, StatusCode::OK)).await
 }
 
 /// Start a run of a schedule now, even if it is paused. The retention rules count it like any other run.

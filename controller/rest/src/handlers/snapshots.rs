@@ -16,13 +16,14 @@ use stor_catalogue::snapshot::{
 use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
+use stor_cluster::operations::{Done, Draft, submit};
 use stor_decisions::{freeze, status};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page, plan_of};
+use crate::response::{HandlerResult, change, created, dry_run, no_content, object, page};
 
 async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<SnapshotDetails>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
@@ -127,21 +128,20 @@ pub(super) async fn create(
         snapshots: snapshots.collect(),
         freeze: spec.freeze,
     });
-    if options.dry_run {
-        let outcome = view.check(&action).await??;
-        let freeze = if spec.freeze {
-            " with its file system frozen"
-        } else {
-            ""
-        };
-        let steps = spec
-            .snapshots
-            .iter()
-            .map(|one| format!("create snapshot {}@{}{freeze}", one.volume, one.name));
-        return plan_of(&mut view, (&action, &outcome), steps.collect()).await;
-    }
     drop(view);
-    let outcome = ctx.propose(action).await??;
+    let freeze = if spec.freeze {
+        " with its file system frozen"
+    } else {
+        ""
+    };
+    let steps = spec
+        .snapshots
+        .iter()
+        .map(|one| format!("create snapshot {}@{}{freeze}", one.volume, one.name));
+    let outcome = match submit(&ctx, options.into(), Draft::new(action, steps.collect())).await? {
+        Done::Planned(plan) => return Ok(dry_run(&plan)),
+        Done::Applied(outcome) => outcome,
+    };
     let mut view = ctx.read_view().await?;
     let mut rows = Vec::new();
     for one in &spec.snapshots {

@@ -8,8 +8,9 @@ use stor_catalogue::Action;
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::trash;
+use stor_cluster::operations::volume_delete::Request;
 
-use super::volume_delete::{self, Request};
+use super::volume_delete;
 use super::volumes::show_volume;
 use crate::backup_coverage::Coverage;
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, ObjectChange, Params, PathParams};
@@ -84,9 +85,8 @@ pub(super) async fn purge(request: ObjectChange) -> HandlerResult {
         // A volume that waits for its snapshots would keep its name if it were undeleted meanwhile.
         expect: request.expect.or((!row.is_hidden()).then_some(row.row.revision)),
         name: row.name,
-        options: request.options,
         with_snapshots: true,
         is_purge: true,
     };
-    volume_delete::remove(&request.ctx, &purge).await
+    volume_delete::remove(&request.ctx, &purge, request.options.into()).await
 }

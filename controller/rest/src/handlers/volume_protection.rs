@@ -26,6 +26,20 @@ pub(super) async fn unprotect(request: ObjectChange) -> HandlerResult {
     set_protected(&request, false).await
 }
 
+/// Accept that no schedule backs up a volume whose name had scheduled backups. This clears `BACKUPS_ENDED`.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/accept-no-backups", operation_id = "volumes_accept_no_backups",
+    tag = "volumes", params(("volume" = String, Path), MutationOptions),
+    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+pub(super) async fn accept_no_backups(request: ObjectChange) -> HandlerResult {
+    let ObjectChange { ctx, name, .. } = &request;
+    let action = Action::AcceptNoBackups { name: name.clone() };
+    let step = format!("accept that no schedule backs up volume {name}");
+    change(ctx, request.options, action, step, |_| {
+        show_volume(ctx, name, StatusCode::OK)
+    })
+    .await
+}
+
 async fn set_protected(request: &ObjectChange, protected: bool) -> HandlerResult {
     let ObjectChange { ctx, name, .. } = request;
     let action = Action::ProtectVolume(ProtectVolume {

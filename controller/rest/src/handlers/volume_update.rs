@@ -109,10 +109,6 @@ pub(super) async fn rename(request: ObjectChange, Body(body): Body<VolumeName>) 
     let new = body
         .name
         .ok_or_else(|| Failure::invalid("invalid request body: missing field `name`"))?;
-    let args = trash::draft_rename(&mut ctx.read_view().await?, name, new.clone(), request.expect).await?;
-    let step = format!("rename volume {name} to {new}, with its snapshots and schedules");
-    response::change(ctx, request.options, Action::RenameVolume(args), step, |_| {
-        show_volume(ctx, &new, StatusCode::OK)
-    })
-    .await
+    let result = trash::rename(ctx, (name, &new), request.expect, request.options.into()).await?;
+    respond(ctx, &new, result, |_| StatusCode::OK).await
 }

@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
-use stor_api::objects::CatalogueInfo;
+use stor_api::objects::{CONFIRMED_HEADER, CatalogueInfo};
 use stor_cluster::cluster::Cluster;
 use stor_raft::{ForwardError, Header, HttpRequest, HttpResponse, MAX_RESPONSE_BODY_BYTES, PeerHandler};
 use tokio::runtime::Handle;
@@ -44,7 +44,12 @@ const MAX_WATCHERS: usize = 256;
 /// Maximum number of open watch streams for one token on one controller.
 pub(crate) const MAX_WATCHERS_PER_CLIENT: usize = MAX_WATCHERS / 4;
 /// The request headers that are passed on to the handlers.
-const FORWARDED_HEADERS: [HeaderName; 3] = [header::CONTENT_TYPE, header::IF_MATCH, header::ACCEPT];
+const FORWARDED_HEADERS: [HeaderName; 4] = [
+    header::CONTENT_TYPE,
+    header::IF_MATCH,
+    header::ACCEPT,
+    HeaderName::from_static(CONFIRMED_HEADER),
+];
 
 /// Routes API requests to the leader and holds the per-controller state of the API: limits, caches and
 /// counters.
@@ -349,6 +354,12 @@ pub(crate) async fn proxy_request(
     drop(permit);
     match proxy.admission.admit_response(packed_response).await {
         Ok(response) => response,
-        Err(failure) => failure.into_response(),
+        Err(failure) if parts.method.is_safe() => failure.into_response(),
+        Err(_) => {
+            let failure = Failure::outcome_unknown("The controller is too busy to return the result.");
+            let mut unknown = packed(failure.into_response()).await;
+            take_outcome(&mut unknown);
+            unpacked(unknown)
+        }
     }
 }

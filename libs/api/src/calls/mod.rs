@@ -41,6 +41,7 @@ pub struct Call<R> {
     pub path: String,
     /// The JSON body.
     pub body: Option<Vec<u8>>,
+    confirmed: Option<String>,
     decode: fn(&[u8]) -> serde_json::Result<R>,
 }
 
@@ -58,6 +59,7 @@ impl Call<()> {
             method,
             path: format!("/api/v1{path}"),
             body: None,
+            confirmed: None,
             decode: |_| Ok(()),
         }
     }
@@ -79,6 +81,17 @@ impl<R> Call<R> {
         self.dry_run().returning()
     }
 
+    /// Has the call refused if it has other consequences than those of a [`PlanDetails::confirmation`].
+    pub fn confirmed(mut self, confirmation: Option<String>) -> Self {
+        self.confirmed = confirmation;
+        self
+    }
+
+    /// The value for [`CONFIRMED_HEADER`](crate::objects::CONFIRMED_HEADER), if the call has one.
+    pub fn confirmation(&self) -> Option<&str> {
+        self.confirmed.as_deref()
+    }
+
     /// Sets the body.
     pub fn body(mut self, value: &impl Serialize) -> Self {
         // Serialization cannot fail, because API objects have only string keys and finite numbers. If it did, the
@@ -93,7 +106,9 @@ impl<R> Call<R> {
             method: self.method,
             path: self.path,
             body: self.body,
-            decode: |bytes| serde_json::from_slice(bytes),
+            confirmed: self.confirmed,
+            // An `Option` can thus take the empty response to a repeated deletion.
+            decode: |bytes| serde_json::from_slice(if bytes.is_empty() { b"null" } else { bytes }),
         }
     }
 

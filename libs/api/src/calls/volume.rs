@@ -87,6 +87,11 @@ pub fn set_protected(name: &str, protected: bool) -> Call<VolumeDetails> {
     Call::new(Method::POST, &["volumes", name, verb]).returning()
 }
 
+/// Accepts that no schedule backs up a volume whose name had scheduled backups.
+pub fn accept_no_backups(name: &str) -> Call<VolumeDetails> {
+    Call::new(Method::POST, &["volumes", name, "accept-no-backups"]).returning()
+}
+
 /// Updates a volume's catalogue entry from its replicas, after the catalogue was restored from an old
 /// backup.
 pub fn adopt_volume(name: &str, request: &AdoptionRequest) -> Call<VolumeDetails> {

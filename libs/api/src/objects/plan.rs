@@ -7,6 +7,12 @@ use utoipa::ToSchema;
 
 use super::{PlacementVerdict, Plan};
 
+/// The request header that lists the IDs of the consequences that a user has confirmed, separated by commas. The
+/// controller refuses the request if it has any other that needs a confirmation.
+pub const CONFIRMED_HEADER: &str = "stor-confirmed";
+/// The problem code of that refusal.
+pub const PLAN_CHANGED: &str = "plan-changed";
+
 /// The result of a dry run (`?dry_run=true`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Plan)]
@@ -47,6 +53,16 @@ impl PlanDetails {
         let all = self.consequences.iter();
         all.filter(|one| one.kind != ConsequenceKind::AlreadyExists)
     }
+
+    /// The value of [`CONFIRMED_HEADER`] that accepts this plan.
+    pub fn confirmation(&self) -> String {
+        let ids: Vec<_> = self.risks().map(|risk| risk.id.as_str()).collect();
+        if ids.is_empty() {
+            "none".to_owned()
+        } else {
+            ids.join(",")
+        }
+    }
 }
 
 impl Default for PlanDetails {
@@ -74,6 +90,19 @@ pub struct Consequence {
     /// The volumes that are left behind. Empty for other kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Identifies the consequence in the header `Stor-Confirmed`. Empty before release 0.5.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub id: String,
+}
+
+impl Consequence {
+    /// Makes the ID depend on the ID of an object, so that a confirmation does not hold for another one of the same name.
+    #[must_use]
+    pub fn about(mut self, object: impl std::fmt::Display) -> Self {
+        let hash = blake3::hash(format!("{} {object}", self.id).as_bytes());
+        self.id = hash.to_hex().chars().take(12).collect();
+        self
+    }
 }
 
 /// The kind of a consequence.
@@ -123,10 +152,13 @@ impl ConsequenceKind {
 
     /// A consequence of this kind.
     pub fn because(self, message: impl Into<String>) -> Consequence {
-        Consequence {
+        let message = message.into();
+        let found = Consequence {
             kind: self,
-            message: message.into(),
+            message: message.clone(),
             volumes: Vec::new(),
-        }
+            id: String::new(),
+        };
+        found.about(message)
     }
 }

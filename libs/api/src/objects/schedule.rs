@@ -211,6 +211,9 @@ pub struct Schedule {
     pub failures: Vec<ScheduleFailure>,
     /// Creation time.
     pub created: String,
+    /// The retention comes from a restored catalogue. Nothing is pruned until a change gives one of its rules.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retention_unconfirmed: bool,
     /// Revision, for `If-Match`. Runs do not change it.
     pub revision: u64,
 }

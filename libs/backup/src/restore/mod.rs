@@ -4,6 +4,7 @@ mod in_place;
 mod worker;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::collect::collect;
 use crate::error::{Error, ErrorKind, Result, best_effort, joined};
 use crate::format::manifest::Manifest;
 use crate::format::names::{ManifestName, PackId, Role};
-use crate::format::{CHUNK_SIZE, records};
+use crate::format::{CHUNK_SIZE, PAGE_SPAN, records};
 use crate::record::{BackupName, Record};
 use crate::volume::Volume;
 
@@ -35,13 +36,13 @@ pub(crate) fn not_found(backup: &BackupName) -> Error {
     )
 }
 
-/// Restores or verifies a backup.
+/// Restores or verifies a backup. Returns the ranges that a salvage has left out.
 pub(crate) async fn read(
     volume: Volume,
     record: &Record,
     reader: Uuid,
     destination: Destination,
-) -> Result<()> {
+) -> Result<Vec<Range<u64>>> {
     let original = records::manifest_of(record)?;
     let hold = ManifestName {
         owner: reader,
@@ -60,7 +61,7 @@ pub(crate) async fn read(
         && current.is_none_or(|current| current.manifest != record.manifest)
     {
         best_effort("collect garbage", collect(&volume, &backup.volume).await);
-        if kind == Some(ErrorKind::Damaged) {
+        if kind == Some(ErrorKind::Damaged) || result.as_ref().is_ok_and(|missing| !missing.is_empty()) {
             return Err(not_found(backup));
         }
     }
@@ -73,7 +74,7 @@ async fn read_held(
     original: ManifestName,
     hold: ManifestName,
     destination: Destination,
-) -> Result<()> {
+) -> Result<Vec<Range<u64>>> {
     let backup = &record.description.backup;
     let manifest = match volume.read_manifest(original).await? {
         Some(manifest) => Some(manifest),
@@ -114,7 +115,17 @@ async fn read_held(
         volume.mark_damaged(&transfer.damage.packs).await,
     );
     result?;
-    transfer.damage.report(backup)
+    match transfer.worker.destination {
+        Destination::Salvage(_) => return Ok(transfer.damage.missing_ranges()),
+        Destination::Nowhere => transfer.damage.report(backup)?,
+        Destination::New(_) | Destination::Existing(_) => transfer.damage.report(backup).map_err(|error| {
+            error.with_remedy(
+                "use another backup; to get the intact parts of this one, write them to a file with `storctl backup \
+                 export --partial`, and import that with `storctl volume import`",
+            )
+        })?,
+    }
+    Ok(Vec::new())
 }
 
 /// Writes or refreshes a hold. A read-only or full repository is read without one.
@@ -133,9 +144,30 @@ struct Damage {
     chunks: u64,
     page_copies: u64,
     first_offset: Option<u64>,
+    missing: Vec<Range<u64>>,
 }
 
 impl Damage {
+    /// Notes that `chunks` of the chunks in `range` cannot be read.
+    fn lose(&mut self, range: Range<u64>, chunks: u64) {
+        self.chunks += chunks;
+        self.note_offset(range.start);
+        self.missing.push(range);
+    }
+
+    /// What cannot be read, sorted and with neighbours joined.
+    fn missing_ranges(mut self) -> Vec<Range<u64>> {
+        self.missing.sort_by_key(|range| range.start);
+        self.missing.dedup_by(|next, last| {
+            let is_adjacent = last.end == next.start;
+            if is_adjacent {
+                last.end = next.end;
+            }
+            is_adjacent
+        });
+        self.missing
+    }
+
     fn note_offset(&mut self, offset: u64) {
         self.first_offset = Some(self.first_offset.map_or(offset, |first| first.min(offset)));
     }
@@ -169,6 +201,7 @@ impl Transfer {
     async fn run(&mut self, manifest: &Arc<Manifest>, hold: ManifestName) -> Result<()> {
         let worker = Arc::clone(&self.worker);
         let verifies = worker.destination.sink().is_none();
+        let ends_at_damage = !verifies && !matches!(worker.destination, Destination::Salvage(_));
         let mut refreshed = Instant::now();
         for group in worker.pages(Arc::clone(manifest)).await?.chunks(CONCURRENT_PAGES) {
             let reads: Vec<_> = group
@@ -183,15 +216,15 @@ impl Transfer {
                 }
                 let Some(page) = read.page else {
                     let lost = manifest.pages.get(&start).map_or(0, |page| page.data_bytes);
-                    self.damage.chunks += u64::from(lost).div_ceil(CHUNK_SIZE);
-                    self.damage.note_offset(start);
+                    let range = start..worker.size.min(start + PAGE_SPAN);
+                    self.damage.lose(range, u64::from(lost).div_ceil(CHUNK_SIZE));
                     continue;
                 };
                 let work = worker.prepare(start, page, base).await?;
                 for (chunks, may_exist) in [(work.different, self.is_ahead_of_base), (work.unknown, true)] {
                     for download in coalesce(Vec::from_iter(chunks.0), worker.destination.max_gap()) {
                         self.wait(CONCURRENT_DOWNLOADS - 1).await?;
-                        if !verifies && self.damage.chunks > 0 {
+                        if ends_at_damage && self.damage.chunks > 0 {
                             return self.wait(0).await;
                         }
                         self.downloads
@@ -215,6 +248,7 @@ impl Transfer {
             let found = joined(result)?;
             self.damage.packs.extend(found.packs);
             self.damage.chunks += found.chunks;
+            self.damage.missing.extend(found.missing);
             if let Some(offset) = found.first_offset {
                 self.damage.note_offset(offset);
             }

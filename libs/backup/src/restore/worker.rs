@@ -28,6 +28,8 @@ pub(crate) enum Destination {
     /// A verification discards it.
     Nowhere,
     New(Arc<dyn Sink>),
+    /// Like `New`, but damage does not end the restore.
+    Salvage(Arc<dyn Sink>),
     Existing(Arc<InPlace>),
 }
 
@@ -35,14 +37,14 @@ impl Destination {
     pub(super) fn sink(&self) -> Option<&dyn Sink> {
         match self {
             Self::Nowhere => None,
-            Self::New(sink) => Some(&**sink),
+            Self::New(sink) | Self::Salvage(sink) => Some(&**sink),
             Self::Existing(in_place) => Some(&**in_place),
         }
     }
 
     pub(super) fn in_place(&self) -> Option<Arc<InPlace>> {
         match self {
-            Self::Nowhere | Self::New(_) => None,
+            Self::Nowhere | Self::New(_) | Self::Salvage(_) => None,
             Self::Existing(in_place) => Some(Arc::clone(in_place)),
         }
     }
@@ -185,8 +187,7 @@ impl Worker {
             if let Some(data) = repair.filter(|data| self.fits(offset, data)) {
                 self.blocking(move |this| this.write(offset, &data)).await?;
             } else {
-                damage.chunks += 1;
-                damage.note_offset(offset);
+                damage.lose(offset..offset + chunk_length(offset, self.size) as u64, 1);
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::harness::{Disk, Image, MIB, Snapshot, Target, files, flip_byte};
 use crate::backup::Tuning;
 use crate::format::CHUNK_SIZE;
 use crate::job::{Deletion, Findings, Summary};
-use crate::{ErrorKind, Query, Run};
+use crate::{ErrorKind, Query, Run, Sink};
 
 async fn backed_up(passphrase: Option<&str>) -> (Target, Snapshot) {
     let target = Target::new(passphrase).await;
@@ -54,6 +54,33 @@ async fn corrupt_chunk_is_found_and_the_next_backup_repairs_both_backups() {
         first.delete(repository).await.unwrap();
         assert!(target.objects("damage").is_empty() && target.objects("repairs").is_empty());
         second.assert_restores(repository).await;
+    }
+}
+
+#[tokio::test]
+async fn salvage_gives_every_intact_chunk_and_lists_the_others() {
+    let (target, snapshot) = backed_up(None).await;
+    let repository = &target.repository;
+    let record = repository.record(&snapshot.description().backup).await.unwrap();
+    let salvage = async || {
+        let disk = Arc::new(Disk::default());
+        let missing = repository
+            .salvage(&record, Arc::<Disk>::clone(&disk), &Arc::default())
+            .await;
+        (missing.unwrap(), disk)
+    };
+    let (missing, whole) = salvage().await;
+    assert!(missing.is_empty());
+    for chunk in [0, 1, 3] {
+        flip_byte(&target.objects("packs")[0], chunk * 65_536 + 4000);
+    }
+    let (missing, part) = salvage().await;
+    assert_eq!(missing, [0..2 * CHUNK_SIZE, 3 * CHUNK_SIZE..4 * CHUNK_SIZE]);
+    for offset in (0..10).chain(1024..1026).map(|chunk| chunk * CHUNK_SIZE) {
+        let read = |disk: &Disk| disk.existing(offset, 65_536).unwrap();
+        let is_missing = missing.iter().any(|range| range.contains(&offset));
+        assert!(read(&whole).is_some());
+        assert_eq!(read(&part), read(&whole).filter(|_| !is_missing), "{offset}");
     }
 }
 

@@ -337,6 +337,10 @@ impl Apply<'_> {
             self.record_schedule_failure(schedule, run.planned, &job.backup.volume, &reason)
                 .await?;
         }
+        if matches!((&job.task, &result.error), (Task::Backup(new), None) if !new.snapshot_id.is_nil()) {
+            let name = (&*job.backup.volume, job.backup.tenant.as_deref());
+            self.record_backed_up_name(name, run.schedule_id).await?;
+        }
         match &job.task {
             Task::Backup(description) => self.release_snapshots(description, result.error.is_none()).await,
             Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => Ok(()),

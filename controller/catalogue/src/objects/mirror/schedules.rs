@@ -128,7 +128,9 @@ impl Planner {
                 .remotes
                 .iter()
                 .filter(|remote| one.spec.remote.as_ref() == Some(&remote.spec.name));
-            if let Some(remote) = own.find(|remote| !one.names(volume) && !remote.is_granted_to(tenant)) {
+            if let Some(remote) = own.find(|remote| {
+                !one.names(&volume.name, volume.spec.class.as_deref()) && !remote.is_granted_to(tenant)
+            }) {
                 plan.notes.push(format!(
                     "schedule {name} needs `storctl remote grant {} {}`",
                     remote.spec.name,

@@ -6,7 +6,7 @@ use stor_api::objects::Severity;
 use super::{EvacuationMode, NodeKind};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::statements;
-use crate::feature_version::PLACEMENT_CONTROLS;
+use crate::feature_version::{PLACEMENT_CONTROLS, PROTECTION};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -58,6 +58,10 @@ impl Apply<'_> {
         }
         let values = (mode.map(EvacuationMode::word), self.index, name);
         self.run(SET_NODE_EVACUATION, values).await?;
+        if self.feature_version >= PROTECTION && mode == Some(EvacuationMode::Lost) {
+            // A rollback on another node may be waiting for this one.
+            self.touch_all().await?;
+        }
         let object = Object::new(Kind::Node, name);
         let (severity, kind, message) = match mode {
             Some(EvacuationMode::Drain) => (

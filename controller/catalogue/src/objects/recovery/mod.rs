@@ -13,7 +13,7 @@ use stor_replication::ids::{View, VolumeId};
 use uuid::Uuid;
 
 use crate::Time;
-use crate::context::{Apply, ApplyResult};
+use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Loading, query, statements, uuid};
 use crate::objects::volume::{self, VolumeFilter, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
@@ -34,6 +34,12 @@ statements! {
     /// After a restore, no replica loses its checksums: a user may have turned them on again since the backup.
     FORGET_CHECKSUMS_OFF = "UPDATE volumes SET checksums = NULL WHERE checksums = 'off'";
     DELETE_SESSIONS = "DELETE FROM sessions";
+    HOLD_RETENTION = "UPDATE schedules SET unconfirmed = 1";
+    UNFINISHED_DELETIONS = "SELECT id FROM backup_jobs WHERE ended IS NULL AND kind = 'delete' ORDER BY id";
+    DRAINING_NODES = "SELECT name FROM nodes WHERE leaving = 'drain' ORDER BY name";
+    STOP_DRAINS = "UPDATE nodes SET leaving = NULL, cordoned = 1 WHERE leaving = 'drain'";
+    /// The preferred replica may no longer be the correct one.
+    DISARM_SCRUBS = "UPDATE scrubs SET prefer = NULL, accept = 0 WHERE phase = 'running'";
 }
 
 /// The identity of the catalogue since its last restore from a backup.
@@ -62,6 +68,9 @@ pub struct NewTimeline {
     #[serde(default)]
     #[serde(rename = "authority")]
     pub ca_certificate: String,
+    /// Also hold the retention of schedules, and the requests that a user may have withdrawn since the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_requests: bool,
 }
 
 /// Loads the current timeline, or `None` before the cluster is initialized.
@@ -113,6 +122,9 @@ impl Apply<'_> {
         self.forget_engine_rollout().await?;
         self.preserve_pending_snapshots().await?;
         Box::pin(self.stop_overwrites()).await?;
+        if new.holds_requests {
+            Box::pin(self.hold_requests()).await?;
+        }
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, new.id.to_string());
         let message = format!(
@@ -121,6 +133,27 @@ impl Apply<'_> {
         );
         self.warn("catalogue-restored", &object, &message).await?;
         Ok(Outcome::Changed)
+    }
+
+    /// Keeps a restored catalogue from deleting or moving anything on the word of its backup.
+    async fn hold_requests(&mut self) -> ApplyResult<()> {
+        for job in query(UNFINISHED_DELETIONS, ()).rows(self.conn).await? {
+            self.cancel_backup_job(uuid(&job, "id")?).await?;
+        }
+        for name in query(DRAINING_NODES, ()).values::<String>(self.conn).await? {
+            let message = format!(
+                "Node {name} was being drained when the catalogue was saved, and is now only cordoned."
+            );
+            self.warn("node-cordoned", &Object::new(Kind::Node, name), &message)
+                .await?;
+        }
+        for statement in [HOLD_RETENTION, STOP_DRAINS, DISARM_SCRUBS] {
+            self.run(statement, ()).await?;
+        }
+        match self.end_rebalance(false).await {
+            Err(error @ ApplyError::Database(_)) => Err(error),
+            Ok(_) | Err(ApplyError::Rejected(_)) => Ok(()),
+        }
     }
 
     pub(crate) async fn mark_maybe_stale(&mut self, reported: &[(VolumeId, View)]) -> ApplyResult {

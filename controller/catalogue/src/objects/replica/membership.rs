@@ -6,7 +6,7 @@
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, decide};
 
-use super::{DELETE_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA, view_rejected};
+use super::{DELETE_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA, RedirectMove, view_rejected};
 use crate::context::{Apply, ApplyResult, stale_placement};
 use crate::db::{query, statements};
 use crate::feature_version::{ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR, TRASH};
@@ -16,6 +16,7 @@ use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     SET_NUMBERS = "UPDATE volumes SET numbers = MAX(numbers, ?) WHERE id = ?";
+    pub(crate) SET_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replica = ?";
     REDIRECT_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replaces = ?";
 }
 
@@ -95,6 +96,26 @@ impl Apply<'_> {
         let object = Object::new(Kind::Volume, name);
         self.info("replica-placed", &object, &message).await?;
         Ok(Outcome::Row(Box::new(row)))
+    }
+
+    pub(crate) async fn redirect_move(&mut self, args: &RedirectMove) -> ApplyResult {
+        let volume = self.require_volume(args.volume).await?;
+        volume.ensure_may(Intent::ChangeReplicas)?;
+        let dead = volume.row.replicas.get(&args.replaces);
+        let Some(dead) = dead.filter(|_| volume.row.revision == args.expect) else {
+            return Err(stale_placement(format!("volume {} has changed", volume.name)));
+        };
+        if !self.dry_run {
+            self.run(SET_REPLACES, (args.replaces, args.volume, args.replica))
+                .await?;
+            self.store_row(&volume, volume.row.clone()).await?;
+            let message = format!(
+                "The replica that volume {} was moving now replaces the one on node {}, and its source stays.",
+                volume.name, dead.node
+            );
+            self.warn("replica-kept", &volume.object(), &message).await?;
+        }
+        Ok(Outcome::Changed)
     }
 
     pub(crate) async fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {

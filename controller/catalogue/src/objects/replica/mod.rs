@@ -13,6 +13,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::Change;
 
+pub(crate) use self::membership::SET_REPLACES;
 use crate::Time;
 use crate::db::{Loading, Result, parsed, query, statements, uuid, words};
 use crate::objects::volume::Placement;
@@ -148,6 +149,19 @@ pub struct PlaceReplica {
     pub placement: Placement,
     /// The replica to replace. It is removed once the new replica is in sync.
     pub replaces: Option<ReplicaId>,
+}
+
+/// The arguments of [`crate::Action::RedirectMove`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RedirectMove {
+    /// Volume ID.
+    pub volume: VolumeId,
+    /// Expected revision.
+    pub expect: u64,
+    /// The new replica of the move.
+    pub replica: ReplicaId,
+    /// The replica that it replaces from now on.
+    pub replaces: ReplicaId,
 }
 
 /// The arguments of [`crate::Action::RemoveReplica`].

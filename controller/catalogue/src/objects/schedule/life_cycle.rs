@@ -9,12 +9,12 @@ use crate::context::{Apply, ApplyError, ApplyResult, expect_revision};
 use crate::db::{Json, query, statements, uuid};
 use crate::feature_version::{BACKUPS, SCHEDULE_CONTROLS, SCHEDULES};
 use crate::objects::snapshot::MAX_GROUP_SIZE;
-use crate::objects::{class, recovery, remote, schedule};
+use crate::objects::{class, protection, recovery, remote, schedule};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
-        rewinds, rewound_from, \
+        rewinds, rewound_from, unconfirmed, \
         (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE id = ?";
     INSERT_SCHEDULE = "INSERT INTO schedules (id, name, spec, created, revision) VALUES (?, ?, ?, ?, ?)";
@@ -36,6 +36,7 @@ statements! {
         AND (s.schedule IS NULL OR s.schedule = f.schedule AND s.planned >= f.planned))";
     DELETE_SCHEDULE_FAILURES = "DELETE FROM schedule_failures WHERE schedule = ?";
     CHANGE_SCHEDULE = "UPDATE schedules SET spec = ?, revision = ?, replanned = COALESCE(?, replanned) WHERE id = ?";
+    CONFIRM_RETENTION = "UPDATE schedules SET unconfirmed = 0 WHERE id = ?";
     DELETE_COUNTS = "DELETE FROM schedule_counts WHERE schedule = ?";
 }
 
@@ -166,6 +167,20 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
+    pub(crate) async fn confirm_retention(&mut self, name: &str) -> ApplyResult {
+        let found = schedule::named(self.conn, name).await?;
+        let schedule = found.ok_or_else(|| object(name).not_found())?;
+        if !schedule.is_unconfirmed {
+            return Ok(Outcome::Unchanged);
+        }
+        if !self.dry_run {
+            self.run(CONFIRM_RETENTION, schedule.id).await?;
+            let message = format!("The retention of schedule {name} was confirmed.");
+            self.info("schedule-changed", &object(name), &message).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
     async fn require_group_fits(&mut self, name: &str, spec: &StoredScheduleSpec) -> ApplyResult<()> {
         let limit = MAX_GROUP_SIZE as u64 + 1;
         if spec.group
@@ -234,6 +249,8 @@ impl Apply<'_> {
             DISOWN_SNAPSHOTS,
             DELETE_SCHEDULE_FAILURES,
             DELETE_COUNTS,
+            // The deletion is the user's word that these backups may end.
+            protection::FORGET_NAMES_OF_SCHEDULE,
             DELETE_SCHEDULE,
         ] {
             self.run(statement, schedule.id).await?;

@@ -35,7 +35,7 @@ pub const MAX_NAME: usize = stor_api::name::MAX_NAME - "-YYYYMMDD-HHMM".len();
 statements! {
     /// `?1` is a name, or NULL for all schedules.
     SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor, replanned, \
-        rewinds, rewound_from, \
+        rewinds, rewound_from, unconfirmed, \
         (SELECT substr(id, -4) FROM cluster, mirrors WHERE remote = spec ->> 'remote' AND standby = 0) AS site FROM schedules \
         WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
     /// The parameters are the cursor, a class, a JSON object of required properties, the limit, a volume name, and
@@ -87,6 +87,8 @@ pub struct Schedule {
     pub rewinds: u32,
     /// The latest planned time from which it was taken back. Runs up to that time may repeat an earlier one.
     pub rewound_from: i64,
+    /// Its retention comes from a restored catalogue and may be out of date, so it deletes nothing.
+    pub is_unconfirmed: bool,
     /// The end of the cluster's ID, if another cluster may back up the same volume to the schedule's remote.
     pub site: Option<String>,
 }
@@ -99,10 +101,10 @@ impl Schedule {
 
     /// Whether the target is this volume or its class. That is the decision of an operator, whereas a tenant sets the
     /// properties of its volumes.
-    pub fn names(&self, volume: &Volume) -> bool {
+    pub fn names(&self, name: &str, class: Option<&str>) -> bool {
         match &self.spec.target {
-            Target::Volume(name) => *name == volume.name,
-            Target::Class(class) => volume.spec.class.as_ref() == Some(class),
+            Target::Volume(volume) => volume == name,
+            Target::Class(wanted) => class == Some(wanted),
             Target::Selector(_) | Target::Catalogue => false,
         }
     }
@@ -110,8 +112,7 @@ impl Schedule {
     /// Whether a volume belongs to the schedule, by the same rule as in [`target_volumes`].
     pub fn covers(&self, name: &str, class: Option<&str>, properties: &BTreeMap<String, String>) -> bool {
         let is_targeted = match &self.spec.target {
-            Target::Volume(volume) => volume == name,
-            Target::Class(wanted) => class == Some(wanted),
+            Target::Volume(_) | Target::Class(_) => self.names(name, class),
             Target::Selector(terms) => terms
                 .iter()
                 .all(|(key, value)| properties.get(key) == Some(value)),
@@ -134,6 +135,7 @@ impl FromRow<'_, SqliteRow> for Schedule {
             replanned: row.try_get("replanned")?,
             rewinds: row.try_get("rewinds")?,
             rewound_from: row.try_get("rewound_from")?,
+            is_unconfirmed: row.try_get("unconfirmed")?,
             site: row.try_get("site")?,
         })
     }

@@ -245,7 +245,7 @@ impl Apply<'_> {
             Target::Selector(terms) if self.feature_version < BACKUP_CHECKS => terms
                 .iter()
                 .all(|(key, value)| volume.properties.get(key) == Some(value)),
-            _ => schedule.names(volume),
+            _ => schedule.names(&volume.name, volume.spec.class.as_deref()),
         };
         if !is_targeted {
             self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref())

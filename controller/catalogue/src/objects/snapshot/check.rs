@@ -7,10 +7,10 @@ use stor_replication::volume_row::VolumeRow;
 use super::{Snapshot, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, malformed, query, statements};
-use crate::feature_version::VERDICTS;
+use crate::feature_version::{PROTECTION, VERDICTS};
 use crate::objects::checksums::{CheckState, SCRUB_RATE, format_sectors};
 use crate::objects::scrub::{Scrub, StartScrub};
-use crate::objects::volume::{Volume, VolumePhase};
+use crate::objects::volume::Volume;
 use crate::outcome::Outcome;
 
 statements! {
@@ -149,8 +149,7 @@ impl Apply<'_> {
     /// Has a volume scrubbed whose snapshot is damaged on `node`. The damage may have come from the volume's replica
     /// there, which therefore counts as damaged until then.
     async fn suspect_replica(&mut self, volume: &Volume, node: &str, rate: u64) -> ApplyResult<()> {
-        let can_scrub =
-            volume.has_checksums() && volume.phase == VolumePhase::Available && !volume.maybe_stale;
+        let can_scrub = volume.has_checksums() && volume.is_steady();
         let Some((id, _)) = volume
             .row
             .replicas
@@ -192,6 +191,10 @@ impl Apply<'_> {
             self.run(SET_SNAPSHOT_CHECK, row).await?;
         }
         self.touch(&copy.node).await?;
+        if self.feature_version >= PROTECTION && volume.rolling_back {
+            // The rollback may be waiting for this snapshot replica to repair another.
+            self.touch_checking_nodes(&volume).await?;
+        }
 
         let object = snapshot.object();
         let subject = format!(

@@ -11,8 +11,9 @@ use uuid::Uuid;
 
 use super::{CreateSnapshots, NewSnapshot, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count, expect_revision};
-use crate::db::statements;
+use crate::db::{query, statements};
 use crate::feature_version::FREEZE;
+use crate::feature_version::PROTECTION;
 use crate::objects::replica::ReplicaPhase;
 use crate::objects::snapshot;
 use crate::objects::volume::{self, Intent, Volume};
@@ -34,6 +35,11 @@ statements! {
         WHERE phase IN ('creating', 'taken')";
     COMMIT_SNAPSHOTS = "UPDATE snapshots SET go = 1, revision = ? WHERE batch = ?";
     UPDATE_SNAPSHOT_REPLICA = "UPDATE snapshot_copies SET phase = ? WHERE snapshot = ? AND replica = ?";
+    /// The snapshots of a tenant that mirrors have taken and will delete.
+    COUNT_MIRROR_SNAPSHOTS = "SELECT COUNT(*) FROM mirrors m CROSS JOIN snapshots s ON s.volume = m.volume \
+        WHERE +s.tenant = ? AND (s.id IN (m.mirror ->> '$.staged.snapshot', m.mirror ->> 'marker_snapshot') \
+        OR s.id = m.mirror ->> '$.applied.snapshot' AND NOT m.mirror ->> '$.applied.is_diverged' \
+        OR s.id IN (SELECT value FROM json_each(m.mirror, '$.obsolete')))";
     DELETE_SNAPSHOT = "DELETE FROM snapshots WHERE id = ?";
 }
 
@@ -80,7 +86,12 @@ impl Apply<'_> {
             *per_tenant.entry(tenant).or_default() += 1;
         }
         for (name, added) in per_tenant {
-            if let Some(reason) = self.require_tenant(name).await?.snapshot_quota_violation(added) {
+            let mut tenant = self.require_tenant(name).await?;
+            if self.feature_version >= PROTECTION && tenant.snapshot_quota_violation(added).is_some() {
+                let of_mirrors = query(COUNT_MIRROR_SNAPSHOTS, name).value(self.conn).await?;
+                tenant.snapshots = tenant.snapshots.saturating_sub(of_mirrors);
+            }
+            if let Some(reason) = tenant.snapshot_quota_violation(added) {
                 return Err(Object::new(Kind::Tenant, name).over_quota(reason));
             }
         }

@@ -38,7 +38,7 @@ use crate::db::words;
 use crate::objects::checksums::{CopyCondition, Loss};
 use crate::objects::replica::{ReplicaLocation, ReplicaPhase};
 use crate::objects::scrub;
-use crate::objects::volume::{Volume, VolumePhase};
+use crate::objects::volume::Volume;
 use crate::outcome::{Kind, Object};
 pub use check::*;
 pub use commands::*;
@@ -194,7 +194,7 @@ impl Snapshot {
             && stays
             && self.clone.is_none()
             && self.volume == volume.row.volume
-            && is_stable(volume)
+            && volume.is_steady()
             && !self
                 .replicas
                 .values()
@@ -215,7 +215,7 @@ impl Snapshot {
         let occupied = locations().any(|(member, location)| {
             alive(location.phase) && snap_replica.is_at(&member.node, &location.pool)
         });
-        if self.phase != SnapshotPhase::Ready || !is_stable(volume) {
+        if self.phase != SnapshotPhase::Ready || !volume.is_steady() {
             return false;
         }
         if occupied {
@@ -293,9 +293,4 @@ pub struct Source {
     pub replica: ReplicaId,
     /// The snapshot replica is being checked and repaired first.
     pub awaits_check: bool,
-}
-
-/// Whether the volume is available and verified, so that its set of replicas can be relied on.
-fn is_stable(volume: &Volume) -> bool {
-    volume.phase == VolumePhase::Available && !volume.maybe_stale
 }

@@ -57,10 +57,17 @@ statements! {
         WHERE snapshot IN (SELECT value FROM json_each(?)) ORDER BY snapshot, replica";
     /// Counts the snapshot replicas on node `?1`. `?2` is a pool, or NULL for all pools.
     COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
-    /// A replica waits only for a check that was requested by then, or a stream of clones would starve it.
+    /// A replica waits only for a check that was requested by then, or a stream of clones would starve it. A
+    /// rollback replaces good data, so it also waits for a repair while another snapshot replica may have the sectors.
     SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica, EXISTS (SELECT 1 \
         FROM snapshot_checks k WHERE k.snapshot = source_snapshot AND k.replica = source_replica AND k.pending \
-        AND k.rate = 0 AND k.run <= (SELECT revision FROM volumes WHERE id = r.volume)) AS awaits_check \
+        AND k.rate = 0 AND k.run <= (SELECT revision FROM volumes WHERE id = r.volume)) \
+        OR EXISTS (SELECT 1 FROM volumes v CROSS JOIN snapshot_checks k CROSS JOIN snapshot_copies c CROSS JOIN nodes n \
+        WHERE v.id = r.volume AND v.former IS NOT NULL AND k.snapshot = source_snapshot AND k.replica = source_replica \
+        AND k.damaged > 0 AND c.snapshot = source_snapshot AND c.phase = 'ready' AND NOT c.outdated \
+        AND n.name = c.node AND n.leaving IS NOT 'lost' \
+        AND NOT EXISTS (SELECT 1 FROM snapshot_checks WHERE snapshot = c.snapshot AND replica = c.replica AND damaged > 0)) \
+        AS awaits_check \
         FROM replicas r INDEXED BY replicas_source WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
     SOURCE_USERS = "SELECT COUNT(*) FROM replicas WHERE phase = 'creating' AND source_snapshot = ?";
     /// Counts by pool the replicas of the volumes that were restored from a snapshot or cloned from its

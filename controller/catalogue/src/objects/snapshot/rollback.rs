@@ -26,7 +26,7 @@ use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
 use crate::feature_version::ORDERED_REPLACEMENT;
 use crate::objects::replica::{
-    self, DELETE_REPLICAS, DELETE_TOMBSTONE, INSERT_ADOPTED_REPLICA, NEXT_REPLICA, Tombstone,
+    self, DELETE_REPLICAS, DELETE_TOMBSTONE, INSERT_ADOPTED_REPLICA, NEXT_REPLICA, SET_REPLACES, Tombstone,
 };
 use crate::objects::snapshot;
 use crate::objects::volume::{ForcedDelete, Intent, Volume, VolumePhase};
@@ -35,7 +35,6 @@ use crate::outcome::Outcome;
 statements! {
     SET_PREVIOUS_STATE = "UPDATE volumes SET former = ? WHERE id = ?";
     PREVIOUS_STATE = "SELECT former FROM volumes WHERE id = ?";
-    SET_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replica = ?";
     /// Holds the tombstones of the volume's current ready replicas.
     HOLD_TOMBSTONES = "UPDATE tombstones SET held = 1 WHERE volume = ?1 \
         AND replica IN (SELECT replica FROM replicas WHERE volume = ?1 AND phase = 'ready')";

@@ -128,6 +128,16 @@ enum State {
 }
 
 impl Volume {
+    /// Whether its replicas exist and its row is current, so that the leader may act on them.
+    pub fn is_steady(&self) -> bool {
+        self.phase == VolumePhase::Available && !self.maybe_stale
+    }
+
+    /// Whether a user has deleted it. It may still be in the trash, or be kept for its snapshots.
+    pub fn is_deleted(&self) -> bool {
+        self.phase == VolumePhase::Deleting || self.deletion_deferred
+    }
+
     /// Rejects the command if a state of the volume forbids it.
     pub(crate) fn ensure_may(&self, intent: Intent) -> ApplyResult<()> {
         let checks = intent.checks().into_iter().zip(STATES);

@@ -1,14 +1,13 @@
 //! What the change of a class means for its volumes.
 
 use stor_api::objects::ConsequenceKind::LeavesVolumesBehind;
-use stor_api::objects::{Checksums, Consequence, PlanDetails};
+use stor_api::objects::{Checksums, PlanDetails};
 use stor_catalogue::class::{self, Class, StoredClassSpec};
 use stor_catalogue::volume::{VolumeFilter, volumes_matching};
 use stor_catalogue::{Action, pool};
 use stor_decisions::placement;
+use stor_decisions::protection::volumes;
 
-use super::backups::shorter_in_trash;
-use super::volumes;
 use crate::cluster::ReadView;
 use crate::operations::Result;
 
@@ -20,25 +19,12 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
             let old = class::class(view.rows(), &args.spec.name).await?;
             if let Some(old) = old.filter(|old| old.volumes > 0) {
                 add_left_behind(view, &old.spec, &args.spec, plan).await?;
-                plan.consequences
-                    .extend(changes_trash(&old, args.spec.keep_deleted));
                 plan.notes.extend(effects(&old, &args.spec));
             }
-        }
-        Action::DeleteClass(args) => {
-            let old = class::class(view.rows(), &args.name).await?;
-            let used = old.filter(|old| old.volumes > 0);
-            plan.consequences
-                .extend(used.and_then(|old| changes_trash(&old, None)));
         }
         _ => {}
     }
     Ok(())
-}
-
-fn changes_trash(old: &Class, keep_deleted: Option<u64>) -> Option<Consequence> {
-    let times = (old.spec.keep_deleted.unwrap_or(0), keep_deleted.unwrap_or(0));
-    shorter_in_trash(&format!("the volumes of class {}", old.spec.name), times)
 }
 
 /// A class may be created before its pool, so this is no refusal.

@@ -1,11 +1,18 @@
-//! The commands that delete data or lower redundancy.
+//! The commands that delete or overwrite data. The match has no catch-all, so a new command needs a decision here.
 
-use stor_api::objects::ConsequenceKind::{DeletesData, LowersRedundancy};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use stor_api::objects::ConsequenceKind::DeletesData;
 use stor_api::objects::{Consequence, PlanDetails};
 use stor_api::size;
-use stor_catalogue::snapshot::{self, SnapshotFilter};
+use stor_catalogue::mirror::Switch;
+use stor_catalogue::node::EvacuationMode;
+use stor_catalogue::pool::{self, Device, ReplacePool};
+use stor_catalogue::snapshot::{self, SnapshotFilter, SnapshotReplica};
 use stor_catalogue::volume::{self, TrashVolume, Volume, WithSnapshots};
-use stor_catalogue::{Action, class};
+use stor_catalogue::{Action, schedule};
+use stor_decisions::protection::kept;
 use stor_input::duration;
 
 use super::short_time;
@@ -19,11 +26,9 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         Action::DeferVolumeDeletion(args) => Some(deletion(view, &args.name, false).await?),
         Action::DeleteVolumeAndSnapshots(args) => Some(deletion(view, &args.name, true).await?),
         Action::TrashVolume(args) => {
-            plan.notes.push(format!(
-                "to undo the deletion: storctl volume undelete {}",
-                args.name
-            ));
-            Some(move_to_trash(&require_volume(view, &args.name).await?, args))
+            let volume = require_volume(view, &args.name).await?;
+            plan.notes.push(undo_note(&volume, args));
+            Some(move_to_trash(&volume, args).about(volume.row.volume))
         }
         Action::DeleteSnapshot(args) => snapshot::snapshot(view.rows(), args.snapshot).await?.map(|one| {
             let name = one.full_name();
@@ -48,37 +53,48 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
             "Reads of all lost sectors of volume {} will return wrong data.",
             args.volume
         ))),
-        Action::CreatePool(spec) => {
-            let wiped = spec
-                .devices
-                .iter()
-                .filter(|device| device.wipe_confirmation.is_some());
-            let paths: Vec<&str> = wiped.map(|device| device.path.as_str()).collect();
-            let message = format!(
-                "All data on {} of node {} will be lost.",
-                paths.join(", "),
-                spec.node
-            );
-            (!paths.is_empty()).then(|| DeletesData.because(message))
+        Action::StartScrub(args) => args.prefer.as_ref().map(|node| {
+            DeletesData.because(format!(
+                "Where the replicas of volume {} differ without a majority, the others will be overwritten with the \
+                 data on node {node}.",
+                args.volume
+            ))
+        }),
+        Action::AcceptRollback(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
+            DeletesData.because(format!("Volume {} will lose its later writes.", volume.name))
+        }),
+        Action::RestoreInPlace(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
+            DeletesData.because(format!(
+                "Volume {} will be overwritten with backup {}. A snapshot keeps its present content.",
+                volume.name, args.record.description.backup
+            ))
+        }),
+        Action::SwitchMirrors(args) => (args.switch == Switch::Force)
+            .then(|| DeletesData.because("The writes that have not reached this cluster will be missing.")),
+        Action::CreatePool(spec) => wipe(&spec.node, &spec.devices),
+        Action::ExtendPool(args) => wipe(&args.node, &args.spec.devices),
+        Action::ReplacePool(ReplacePool { spec, .. }) => {
+            plan.consequences.extend(wipe(&spec.node, &spec.devices));
+            let (name, node) = (&spec.name, &spec.node);
+            let old = pool::pool(view.rows(), name, node).await?;
+            old.filter(|old| old.replicas > 0).map(|_| {
+                DeletesData.because(format!("The replicas on the old storage of pool {name} on {node} will be given up."))
+            })
         }
-        Action::SetReplicaCount(args) => {
-            fewer_replicas(&require_volume(view, &args.name).await?, args.count.replicas)
+        Action::DeletePool(args) => abandoned_snapshots(view, &args.node, Some(&args.name)).await?,
+        Action::DeleteNode(args) => abandoned_snapshots(view, &args.name, None).await?,
+        Action::EvacuateNode(args) => (args.mode == Some(EvacuationMode::Lost)).then(|| {
+            DeletesData.because(format!("The replicas on node {} will be given up, and rebuilt from the others.", args.name))
+        }),
+        Action::DeleteSchedule(args) => {
+            let old = schedule::named(view.rows(), &args.name).await?;
+            let note = |old| format!("the {} of schedule {} are kept, and no longer pruned", kept(&old), args.name);
+            plan.notes.extend(old.map(note));
+            None
         }
-        Action::ChangeVolumeClass(args) => {
-            let volume = require_volume(view, &args.name).await?;
-            let class = class::class(view.rows(), &args.class).await?;
-            class.and_then(|class| fewer_replicas(&volume, class.spec.replicas))
-        }
-        Action::RemoveReplica(args) => volume::volume(view.rows(), args.volume)
-            .await?
-            .and_then(|volume| {
-                let node = &volume.row.replicas.get(&args.replica)?.node;
-                Some(LowersRedundancy.because(format!(
-                    "The replica of volume {} on {node} will be removed and its data deleted.",
-                    volume.name
-                )))
-            }),
-        _ => None,
+        // These destroy no data, or only the leader proposes them. The comparison of the protection sees what they
+        // take from replicas and backups.
+        Action::SetAnnotation(_) | Action::DeleteAnnotation(_) | Action::AddApiToken(_) | Action::RenewApiToken(_) | Action::DeleteApiToken(_) | Action::Attach(_) | Action::Detach(_) | Action::WithdrawDetach(_) | Action::ChangeSecondary(_) | Action::CreateBackup(_) | Action::CreateFullBackup(_) | Action::RestoreBackup(_) | Action::VerifyBackup(_) | Action::AssignBackupJob(_) | Action::FinishBackupJob(_) | Action::CancelBackupJob { .. } | Action::PrepareCa(_) | Action::RotateCa(_) | Action::DropPreviousCa { .. } | Action::RecoverRevokedKeys { .. } | Action::SetTenantCeiling(_) | Action::SetClassCeiling(_) | Action::SetChecksums(_) | Action::ChecksumsObserved(_) | Action::LostSectorsObserved(_) | Action::CreateClass(_) | Action::ChangeClass(_) | Action::DeleteClass(_) | Action::InitCluster { .. } | Action::RaiseFeatureVersion { .. } | Action::Note(_) | Action::StartRebalance { .. } | Action::EndRebalance { .. } | Action::UpgradeEngines(_) | Action::RollBackEngines(_) | Action::AbortEngineUpgrade(_) | Action::AdvanceEngineRollout(_) | Action::AddToken(_) | Action::RevokeJoinTokens(_) | Action::Join(_) | Action::RecoverEnrollment(_) | Action::LogIn(_) | Action::EndSession { .. } | Action::SetOidc { .. } | Action::CreateMirror(_) | Action::AdvanceMirrors(_) | Action::DeleteMirror { .. } | Action::SetMirrorGroup(_) | Action::DeleteMirrorGroup(_) | Action::CloneStandbys(_) | Action::RegisterNode(_) | Action::ChangeNode(_) | Action::ExpireNode(_) | Action::NodeReported(_) | Action::NodeConnection(_) | Action::CordonNode(_) | Action::ChangePool(_) | Action::PoolsObserved(_) | Action::PoolFailure(_) | Action::PoolIdentified(_) | Action::PoolExtended(_) | Action::PoolRepaired(_) | Action::PoolErrorsObserved(_) | Action::ClearPoolErrors(_) | Action::BeginTimeline(_) | Action::MarkUnverified { .. } | Action::MarkVerified { .. } | Action::CompleteRecovery { .. } | Action::AdoptVolume(_) | Action::CreateRemote(_) | Action::ChangeRemote(_) | Action::DeleteRemote(_) | Action::ReplicasObserved(_) | Action::ReplicaRepaired(_) | Action::ReplicaSlow(_) | Action::ChangeView(_) | Action::PlaceReplica(_) | Action::RedirectMove(_) | Action::RemoveReplica(_) | Action::CreateSchedule(_) | Action::ChangeSchedule(_) | Action::ConfirmRetention { .. } | Action::RequestScheduleRun(_) | Action::StartScheduleRun(_) | Action::ContinueScheduleRun(_) | Action::RewindSchedule(_) | Action::PruneSnapshots(_) | Action::EndScrub(_) | Action::AcknowledgeScrub { .. } | Action::AddSigningKey(_) | Action::RetireSigningKeys { .. } | Action::CreateSnapshots(_) | Action::AdvanceFreeze(_) | Action::CommitSnapshots { .. } | Action::FailSnapshots(_) | Action::SnapshotReplicasObserved(_) | Action::RebuildSnapshotReplica(_) | Action::DropSnapshotReplica(_) | Action::CloneVolume(_) | Action::FailClone(_) | Action::RestoreSnapshot(_) | Action::RetryRestore(_) | Action::UndoRollBack(_) | Action::SnapshotChecked(_) | Action::CreateTarget(_) | Action::ChangeTarget(_) | Action::MoveTarget(_) | Action::AdvanceTarget(_) | Action::DeleteTarget(_) | Action::CreateTenant(_) | Action::ChangeTenant(_) | Action::DeleteTenant(_) | Action::StartImport(_) | Action::FinishImport(_) | Action::StartExport(_) | Action::EndTransfer(_) | Action::CreateVolume(_) | Action::ProtectVolume(_) | Action::UndeleteVolume(_) | Action::AgeTrash { .. } | Action::AcceptNoBackups { .. } | Action::RenameVolume(_) | Action::SetReplicaCount(_) | Action::ResizeVolume(_) | Action::CancelResize(_) | Action::SetMinInSync(_) | Action::SetVolumeProperties(_) | Action::ChangeVolumeClass(_) | Action::SetRateLimits(_) | Action::MarkInitialized(_) | Action::GrowVolume(_) | Action::RekeyVolume(_) | Action::CreateWebhook(_) | Action::AdvanceWebhook(_) | Action::DeleteWebhook { .. } => None,
     };
     plan.consequences.extend(found);
     Ok(())
@@ -93,7 +109,7 @@ async fn deletion(view: &mut ReadView, name: &str, with_snapshots: bool) -> Resu
         let count = all.iter().filter(|one| one.is_live()).count();
         message = format!("{message} Its {count} snapshots will also be deleted.");
     }
-    Ok(DeletesData.because(message))
+    Ok(DeletesData.because(message).about(volume.row.volume))
 }
 
 fn move_to_trash(volume: &Volume, args: &TrashVolume) -> Consequence {
@@ -102,11 +118,7 @@ fn move_to_trash(volume: &Volume, args: &TrashVolume) -> Consequence {
         WithSnapshots::Delete => "and its snapshots will be moved to the trash",
         WithSnapshots::Keep => "will be moved to the trash once no snapshot needs it",
     };
-    let time = volume
-        .trash
-        .as_ref()
-        .map_or(Some(args.keep_seconds), |trash| trash.keep_seconds);
-    let end = time.map_or_else(String::new, |time| {
+    let end = seconds_in_trash(volume, args).map_or_else(String::new, |time| {
         format!(", and deleted for good after {}", duration::exact(time))
     });
     DeletesData.because(format!(
@@ -116,16 +128,52 @@ fn move_to_trash(volume: &Volume, args: &TrashVolume) -> Consequence {
     ))
 }
 
-fn fewer_replicas(volume: &Volume, replicas: u8) -> Option<Consequence> {
-    let (name, present) = (&volume.name, volume.lasting_replicas());
-    let protected = if volume.protected {
-        ", although it is protected"
-    } else {
-        ""
+/// The note that says how long a deletion can be undone.
+fn undo_note(volume: &Volume, args: &TrashVolume) -> String {
+    let end = match (seconds_in_trash(volume, args), args.snapshots) {
+        (Some(seconds), WithSnapshots::Keep) => {
+            format!(
+                "the deletion becomes final {} after that of the last snapshot; ",
+                duration::exact(seconds)
+            )
+        }
+        (Some(seconds), _) => {
+            let end = Timestamp::now().checked_add(Duration::from_secs(seconds));
+            let end = short_time(&end.unwrap_or(Timestamp::MAX).into());
+            format!(
+                "the deletion becomes final in {}, at {end}; ",
+                duration::exact(seconds)
+            )
+        }
+        (None, _) => String::new(),
     };
-    (usize::from(replicas) < present).then(|| {
-        LowersRedundancy.because(format!(
-            "Volume {name} will keep only {replicas} of its {present} replicas{protected}."
-        ))
-    })
+    format!("{end}to undo the deletion: storctl volume undelete {}", args.name)
+}
+
+fn seconds_in_trash(volume: &Volume, args: &TrashVolume) -> Option<u64> {
+    let earlier = volume.trash.as_ref();
+    earlier.map_or(Some(args.keep_seconds), |trash| trash.keep_seconds)
+}
+
+fn wipe(node: &str, devices: &[Device]) -> Option<Consequence> {
+    let wiped = devices.iter().filter(|device| device.wipe_confirmation.is_some());
+    let paths: Vec<&str> = wiped.map(|device| device.path.as_str()).collect();
+    let message = format!("All data on {} of node {node} will be lost.", paths.join(", "));
+    (!paths.is_empty()).then(|| DeletesData.because(message))
+}
+
+/// The loss of the snapshots that have no replica outside a node or one of its pools.
+async fn abandoned_snapshots(
+    view: &mut ReadView,
+    node: &str,
+    pool: Option<&str>,
+) -> Result<Option<Consequence>> {
+    let all = snapshot::snapshots(view.rows(), SnapshotFilter::StoredOn(node, pool)).await?;
+    let is_here = |copy: &SnapshotReplica| copy.node == node && pool.is_none_or(|pool| copy.pool == pool);
+    let lost = all
+        .iter()
+        .filter(|one| one.is_live() && one.replicas.values().all(is_here));
+    let count = lost.count();
+    Ok((count > 0)
+        .then(|| DeletesData.because(format!("The last replica of {count} snapshots will be given up."))))
 }

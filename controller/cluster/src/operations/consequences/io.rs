@@ -76,7 +76,7 @@ async fn fencing(view: &mut ReadView, volume: VolumeId, node: Option<&String>) -
 }
 
 /// Says what fencing does to an attachment.
-pub fn fencing_message(attachment: &stor_api::objects::Attachment) -> String {
+pub(crate) fn fencing_message(attachment: &stor_api::objects::Attachment) -> String {
     let device = if attachment.device.is_empty() {
         String::new()
     } else {

@@ -1,52 +1,63 @@
 //! The consequences of a command: the effects that a user may not intend.
 //!
-//! Every dry run reports them, and clients only show them. They never refuse a request, because programs that were
-//! written for earlier releases do not know them.
+//! Every dry run reports them, and clients only show them. They refuse only a request that names those that were
+//! confirmed, because programs that were written for earlier releases do not know them.
 
 mod access;
-mod backups;
 mod class;
 mod data;
 mod io;
+mod protection;
+mod reused_name;
 
 use futures_util::future::BoxFuture;
 use stor_api::objects::{ConsequenceKind, PlanDetails};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Outcome, Time, snapshot, volume};
+use stor_catalogue::{Action, Time, snapshot, volume};
 
 use super::Result;
-use crate::cluster::ReadView;
-pub(super) use backups::of_reused_name;
-pub use io::fencing_message;
+use crate::cluster::{Context, ReadView};
+pub(super) use io::fencing_message;
+pub(super) use reused_name::of_reused_name;
 
-/// Maximum number of volumes that a message names.
-const MAX_NAMED: usize = 5;
-
-/// Adds to `plan` what an accepted `action` means. One that changes nothing has no steps.
-pub fn complete<'a>(
+/// Adds to `plan` what the commands of a change mean. The catalogue has accepted the first.
+pub(super) fn add<'a>(
+    ctx: &'a Context,
     view: &'a mut ReadView,
-    (action, outcome): (&'a Action, &'a Outcome),
-    mut plan: PlanDetails,
-) -> BoxFuture<'a, Result<PlanDetails>> {
+    actions: Vec<Action>,
+    plan: &'a mut PlanDetails,
+) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        if *outcome == Outcome::Unchanged {
-            plan.plan.steps.clear();
-            for object in created_by(action) {
-                let since = creation_time(view, &object).await?;
-                let since = since.map_or_else(String::new, |time| format!(" (since {})", short_time(&time)));
-                let message = format!("The {object} already exists{since}. Nothing is copied or changed.");
-                plan.consequences
-                    .push(ConsequenceKind::AlreadyExists.because(message));
-            }
-            return Ok(plan);
+        let drafted = std::mem::take(&mut plan.consequences);
+        for action in &actions {
+            data::add(view, action, plan).await?;
+            io::add(view, action, plan).await?;
+            class::add(view, action, plan).await?;
+            access::add(view, action, plan).await?;
         }
-        data::add(view, action, &mut plan).await?;
-        io::add(view, action, &mut plan).await?;
-        backups::add(view, action, &mut plan).await?;
-        class::add(view, action, &mut plan).await?;
-        access::add(view, action, &mut plan).await?;
-        Ok(plan)
+        for found in protection::compare(ctx, view, actions)
+            .await?
+            .into_iter()
+            .chain(drafted)
+        {
+            if !plan.consequences.contains(&found) {
+                plan.consequences.push(found);
+            }
+        }
+        Ok(())
     })
+}
+
+/// Adds to `plan` the objects that make `action` change nothing.
+pub(super) async fn add_existing(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+    for object in created_by(action) {
+        let since = creation_time(view, &object).await?;
+        let since = since.map_or_else(String::new, |time| format!(" (since {})", short_time(&time)));
+        let message = format!("The {object} already exists{since}. Nothing is copied or changed.");
+        plan.consequences
+            .push(ConsequenceKind::AlreadyExists.because(message));
+    }
+    Ok(())
 }
 
 /// The objects that the action creates. A node is missing here, because registering it again is how its setup is
@@ -96,14 +107,4 @@ fn short_time(time: &Time) -> String {
         || time.to_string(),
         |time| time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
     )
-}
-
-/// "volume a", "volumes a, b", or the first names and a count.
-fn volumes(names: &[String]) -> String {
-    let (shown, rest) = names.split_at(names.len().min(MAX_NAMED));
-    match (shown, rest.len()) {
-        ([one], _) => format!("volume {one}"),
-        (_, 0) => format!("volumes {}", shown.join(", ")),
-        (_, more) => format!("volumes {} and {more} more", shown.join(", ")),
-    }
 }

@@ -15,8 +15,8 @@ use super::switch::MAX_READS;
 use super::{check_max_age, conflict, create_from};
 use crate::cluster::{Context, ReadView};
 use crate::operations::{
-    Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, preview, propose_placed,
-    remote, remote_request, volume_create,
+    Done, Draft, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, propose_placed, remote,
+    remote_request, run, submit, volume_create,
 };
 
 /// Builds the API objects of all mirror groups, ordered by name.
@@ -106,10 +106,7 @@ pub fn create_group<'a>(
             let (group, steps) = draft(ctx, spec).await?;
             let (id, action) = (group.membership.id, Action::SetMirrorGroup(Box::new(group)));
             if options.dry_run {
-                return Ok((
-                    preview(&mut ctx.read_view().await?, &action, plan(steps)).await?,
-                    id,
-                ));
+                return Ok((submit(ctx, options, Draft::new(action, steps)).await?, id));
             }
             if let Some(outcome) = propose_placed(ctx, action).await? {
                 return Ok((Done::Applied(outcome), id));
@@ -175,9 +172,9 @@ async fn draft(ctx: &Context, spec: &MirrorGroupSpec) -> Result<(MirrorGroup, Ve
 
 /// Deletes a group and the mirrors of its members.
 pub fn delete_group<'a>(ctx: &'a Context, key: &'a str, options: Options) -> Running<'a> {
-    Box::pin(async move {
-        for _ in 0..MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
+    run(ctx, options, move |attempt| {
+        Box::pin(async move {
+            let view = attempt.view().await?;
             let mut groups = mirror::groups(view.rows()).await?;
             groups.retain(|one| is_called(one, key));
             let group = only(groups, key)?;
@@ -187,22 +184,15 @@ pub fn delete_group<'a>(ctx: &'a Context, key: &'a str, options: Options) -> Run
                 expect: group.revision,
                 with_mirrors: true,
             });
-            if options.dry_run {
-                let mut mirrors = mirror::with_volumes(view.rows()).await?;
-                mirrors.retain(|(one, _)| group.includes(one));
-                let mut steps = vec![format!("stop following group {}", group.membership.name)];
-                steps.extend(
-                    mirrors
-                        .iter()
-                        .map(|(_, one)| format!("stop mirroring volume {}, and keep it", one.name)),
-                );
-                return preview(&mut view, &action, plan(steps)).await;
-            }
-            drop(view);
-            if let Some(outcome) = propose_placed(ctx, action).await? {
-                return Ok(Done::Applied(outcome));
-            }
-        }
-        Err(contended())
+            let mut mirrors = mirror::with_volumes(view.rows()).await?;
+            mirrors.retain(|(one, _)| group.includes(one));
+            let mut steps = vec![format!("stop following group {}", group.membership.name)];
+            steps.extend(
+                mirrors
+                    .iter()
+                    .map(|(_, one)| format!("stop mirroring volume {}, and keep it", one.name)),
+            );
+            Ok(Draft::new(action, steps))
+        })
     })
 }

@@ -14,7 +14,7 @@ use stor_api::objects::{Mirror, MirrorSpec, RestoreSpec};
 use stor_backup::{Query, Record};
 use stor_catalogue::mirror::{self, Configuration, CreateMirror, Planner};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::volume::NewVolume;
+use stor_catalogue::volume::{self, NewVolume, Volume};
 use stor_catalogue::{Action, cluster, tenant};
 use stor_decisions::status;
 use stor_replication::ids::VolumeId;
@@ -181,6 +181,18 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
             format!(
                 "run `storctl tenant create {owner}` and `storctl remote grant {} {owner}`",
                 spec.remote
+            ),
+        ));
+    }
+    // A standby has the ID of its primary, so the cluster cannot have two copies.
+    let copy = volume::volume(ctx.read_view().await?.rows(), VolumeId(source.volume_id)).await?;
+    if let Some(Volume { name, .. }) = copy.filter(|one| one.trash.is_some()) {
+        return Err(conflict(
+            format!("the trash has this cluster's copy of {}", spec.source),
+            "",
+            format!(
+                "delete it for good with `storctl volume purge {name}`, or keep its data with `storctl volume \
+                 undelete {name}` and `storctl mirror rejoin`"
             ),
         ));
     }

@@ -8,7 +8,7 @@ use stor_catalogue::mirror::{self, MAX_MIRRORS, Mirror, MirrorGroup, Switch};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::{self, Schedule};
-use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
+use stor_catalogue::volume::{self, Volume, VolumeFilter};
 use stor_decisions::mirror::groups::{is_about, is_called};
 use uuid::Uuid;
 
@@ -167,8 +167,7 @@ pub(super) async fn select(
 }
 
 fn matches(request: &MirrorSwitch, volume: &Volume) -> bool {
-    volume.phase != VolumePhase::Deleting
-        && !volume.deletion_deferred
+    !volume.is_deleted()
         && (request.tenant.is_none() || request.tenant == volume.spec.tenant)
         && request
             .selector

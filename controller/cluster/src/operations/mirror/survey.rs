@@ -78,7 +78,7 @@ impl Local {
                 .map(|(one, _)| one)
                 .find(|one| one.volume == id);
             // A tenant can set any property, but must not join a group without the grant. A member that loses it stays one.
-            let may_join = schedule.names(&volume)
+            let may_join = schedule.names(&volume.name, volume.spec.class.as_deref())
                 || remote.is_granted_to(volume.spec.tenant.as_deref())
                 || mirror.is_some_and(|one| one.remote == remote.spec.name)
                 || last_backup::is_backed_up(view.rows(), volume.row.volume, &remote.spec.name).await?;

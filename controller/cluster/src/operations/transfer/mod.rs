@@ -26,7 +26,7 @@ use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use super::lookup::{require_snapshot, require_volume};
-use super::{Done, Explanation, OperationError, Options, Result, Running, plan, preview, volume_create};
+use super::{Draft, Explanation, OperationError, Options, Result, Running, submit, volume_create};
 use crate::cluster::{Context, ReadView};
 
 /// A new import replaces one of the same name that has been silent for this long. `storctl` renews every 2 s.
@@ -142,11 +142,8 @@ pub fn start_export(ctx: &Context, request: ExportRequest, options: Options) -> 
             snapshot,
             is_temporary,
         });
-        if options.dry_run {
-            return preview(&mut view, &action, plan(steps)).await;
-        }
         drop(view);
-        Ok(Done::Applied(ctx.propose(action).await??))
+        submit(ctx, options, Draft::new(action, steps)).await
     })
 }
 

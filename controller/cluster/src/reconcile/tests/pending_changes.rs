@@ -19,7 +19,8 @@ fn stale_replica_is_removed_when_replacement_is_online() {
     for owner in [None, Some("k1".to_owned())] {
         volume.row.owner = owner;
         let now = Instant::now();
-        let removals = |observed| pending_changes::replaced(std::slice::from_ref(&volume), &observed).len();
+        let removals =
+            |observed| pending_changes::replaced(std::slice::from_ref(&volume), &[].into(), &observed).len();
         assert_eq!(removals(observations(now, Vec::new())), 1);
         assert_eq!(
             removals(without(now, "s1")),

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_catalogue::class::StoredClassSpec;
-use stor_catalogue::volume::{Placement, Volume, VolumePhase};
+use stor_catalogue::volume::{Placement, Volume};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{MAX_REPLICAS, SyncState};
@@ -238,8 +238,7 @@ fn is_movable(volume: &Volume, observed: &Observations) -> bool {
             && report.is_some_and(|report| report.state() == ReplicaState::Ready)
     });
     healthy
-        && volume.phase == VolumePhase::Available
-        && !volume.maybe_stale
+        && volume.is_steady()
         && volume.grow_to.is_none()
         && volume.describe_mismatches().is_none()
         && volume.row.replicas.len() < MAX_REPLICAS

@@ -229,6 +229,7 @@ fn many_similar_checks_are_merged_into_one() {
         let rows = vec![volume(); count];
         let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, &observed)).collect();
         let status = status::status(status::StatusInputs {
+            backups_ended: &[],
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],
@@ -300,6 +301,7 @@ fn tombstones_are_reported_until_removed() {
     );
     let nodes = [status::node(&node_row("s1", Some("0.1.0")), &observed)];
     let status = status::status(status::StatusInputs {
+        backups_ended: &[],
         cluster_id: "id".into(),
         controllers: Vec::new(),
         nodes: &nodes,

@@ -37,6 +37,7 @@ fn blocked_drain_reports_what_blocks_it() {
     let obstacle = |cluster: &Cluster, evacuation: &[Step]| {
         let observed = cluster.observations();
         let status = status::status(status::StatusInputs {
+            backups_ended: &[],
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],

@@ -6,7 +6,7 @@ mod checks;
 use std::collections::BTreeSet;
 
 use futures_util::future::{BoxFuture, join_all};
-use stor_api::objects::{ConsequenceKind, MirrorSwitch, PlanDetails};
+use stor_api::objects::{MirrorSwitch, PlanDetails};
 use stor_backup::lineage;
 use stor_catalogue::mirror::{Mirror, MirrorGroup, Planner, Switch, SwitchMirrors, SwitchedVolume};
 use stor_catalogue::volume::Volume;
@@ -19,9 +19,8 @@ use super::survey::{LOOK_TIMEOUT, Local};
 use super::{Warnings, conflict, lines};
 use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::require_volume;
-use crate::operations::replica_steps::propose_all;
 use crate::operations::{
-    MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, propose_placed, rollback,
+    MAX_ATTEMPTS, OperationError, Options, Result, consequences, contended, plan, propose_placed, rollback,
 };
 
 /// Number of volumes whose backups are read at a time.
@@ -52,42 +51,37 @@ pub fn switch<'a>(
             })?)),
             (_, Some(_)) => return Err(OperationError::invalid("only a demotion has a successor")),
         };
-        for _ in 0..MAX_ATTEMPTS {
+        'attempts: for _ in 0..MAX_ATTEMPTS {
             let mut draft = Draft::start(ctx, request, switch, options).await?;
             Box::pin(draft.complete()).await?;
             let warnings = draft.warnings.into_lines();
-            if options.dry_run {
-                let due = draft.entries.iter().filter(|one| one.is_due);
-                let mut plan = plan(
-                    due.map(|one| describe(switch, &one.mirror, &one.volume.name))
-                        .collect(),
-                );
-                let loss = "The writes that have not reached this cluster will be missing.";
-                plan.consequences
-                    .extend((switch == Switch::Force).then(|| ConsequenceKind::DeletesData.because(loss)));
-                plan.notes = warnings;
-                return Ok(Switched::Planned(plan));
-            }
+            let due = draft.entries.iter().filter(|one| one.is_due);
+            let steps = due
+                .map(|one| describe(switch, &one.mirror, &one.volume.name))
+                .collect();
             // A promotion takes the group over with the members that it has acted on.
-            if draft.local.has_sites && switch.is_promotion() {
-                let changed = draft
-                    .groups
-                    .into_iter()
-                    .filter(|one| !draft.local.recorded.contains(one));
-                let changes = changed.map(|group| Action::SetMirrorGroup(Box::new(group)));
-                if !propose_all(ctx, changes.collect()).await? {
-                    continue;
-                }
-            }
+            let takes_groups = draft.local.has_sites && switch.is_promotion();
+            let changed = draft.groups.into_iter();
+            let changed = changed.filter(|one| takes_groups && !draft.local.recorded.contains(one));
+            let mut actions: Vec<_> = changed
+                .map(|group| Action::SetMirrorGroup(Box::new(group)))
+                .collect();
             let volumes: Vec<_> = draft.entries.into_iter().map(|one| one.argument).collect();
             let names = volumes.iter().map(|one| one.name.clone()).collect();
             let id = Uuid::now_v7();
-            if propose_placed(ctx, Action::SwitchMirrors(SwitchMirrors { id, switch, volumes }))
-                .await?
-                .is_some()
-            {
-                return Ok(Switched::Volumes(names, warnings));
+            actions.push(Action::SwitchMirrors(SwitchMirrors { id, switch, volumes }));
+            if options.dry_run {
+                let mut plan = plan(steps);
+                plan.notes = warnings;
+                consequences::add(ctx, &mut ctx.read_view().await?, actions, &mut plan).await?;
+                return Ok(Switched::Planned(plan));
             }
+            for action in actions {
+                if propose_placed(ctx, action).await?.is_none() {
+                    continue 'attempts;
+                }
+            }
+            return Ok(Switched::Volumes(names, warnings));
         }
         Err(contended())
     })
