@@ -257,7 +257,7 @@ pub fn of_successor(
             format!("{} in the trash", duration::exact(time)),
         ),
         (new.replicas < old.replicas, format!("{} replicas", old.replicas)),
-        (old.is_mirrored && !new.is_mirrored, "a mirror".to_owned()),
+        (old.is_mirrored && !new.is_mirrored, "a standby".to_owned()),
         (
             old.protected && !new.protected,
             "the protection against deletion".to_owned(),
@@ -270,8 +270,7 @@ pub fn of_successor(
     );
     (!lacks.is_empty()).then(|| {
         ReducesBackups.because(format!(
-            "The new volume {name} will lack what the former one has, which is now {}: {}. To restore that, use \
-             `storctl volume set {name}` and `storctl schedule set`.",
+            "The new volume {name} will lack what the former one has, which is now {}: {}.",
             former.name,
             lacks.join(", ")
         ))

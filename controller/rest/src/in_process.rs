@@ -9,7 +9,7 @@ use axum::http::{Extensions, Method, Request, StatusCode, header};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 use stor_api::calls::Call;
-use stor_api::objects::{CONFIRMED_HEADER, Page};
+use stor_api::objects::Page;
 use stor_api::problem::Problem;
 use stor_raft::{Header, HttpResponse};
 use tokio::sync::SemaphorePermit;
@@ -93,24 +93,19 @@ impl Api {
     }
 
     /// Sends a call.
-    pub async fn send<R>(&self, call: Call<R>) -> Result<R> {
-        self.send_with(Request::builder(), call).await
-    }
-
-    /// Sends a call that fails with status 412 unless the object still has the given revision.
-    pub async fn send_if<R>(&self, revision: u64, call: Call<R>) -> Result<R> {
-        self.send_with(Request::builder().header(header::IF_MATCH, revision), call)
-            .await
-    }
-
-    async fn send_with<R>(&self, request: Builder, mut call: Call<R>) -> Result<R> {
-        let mut request = request.method(&call.method).uri(&call.path);
-        if let Some(ids) = call.confirmation() {
-            request = request.header(CONFIRMED_HEADER, ids);
+    pub async fn send<R>(&self, mut call: Call<R>) -> Result<R> {
+        let mut request = Request::builder().method(&call.method).uri(&call.path);
+        for (name, value) in call.headers() {
+            request = request.header(*name, value);
         }
         let response = self.exchange(request, call.body.take()).await?;
         call.decode(&response)
             .map_err(|error| problem(502, format!("cannot decode the API's response: {error}")))
+    }
+
+    /// Sends a call that fails with status 412 unless the object still has the given revision.
+    pub async fn send_if<R>(&self, revision: u64, call: Call<R>) -> Result<R> {
+        self.send(call.if_revision(revision)).await
     }
 
     /// Returns the body of a successful response.

@@ -257,7 +257,7 @@ impl Client {
     pub async fn send<R>(&self, mut call: Call<R>) -> Result<R, Error> {
         let body = call.body.take().map(|body| ("application/json", body));
         match self
-            .call_from(0, &call.method, &call.path, body, call.confirmation())
+            .call_from(0, &call.method, &call.path, body, call.headers())
             .await
         {
             Ok(response) => call.decode(&response.content).map_err(|source| Error::Answer {
@@ -280,7 +280,7 @@ impl Client {
         path: &str,
         body: Option<Vec<u8>>,
     ) -> Result<Response, Error> {
-        self.call_from(0, method, path, body.map(|body| ("application/json", body)), None)
+        self.call_from(0, method, path, body.map(|body| ("application/json", body)), &[])
             .await
     }
 
@@ -291,7 +291,7 @@ impl Client {
         method: &reqwest::Method,
         path: &str,
         body: Option<(&'static str, Vec<u8>)>,
-        confirmation: Option<&str>,
+        headers: &[(&'static str, String)],
     ) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         let mut tried: Vec<Tried> = Vec::new();
@@ -311,16 +311,7 @@ impl Client {
                 } else {
                     remaining
                 };
-                match Self::attempt(
-                    endpoint,
-                    method,
-                    path,
-                    body.clone(),
-                    confirmation,
-                    attempt_timeout,
-                )
-                .await
-                {
+                match Self::attempt(endpoint, method, path, body.clone(), headers, attempt_timeout).await {
                     Ok(response) if matches!(response.status, 503 | 504) => {
                         // 504: the request was forwarded and its outcome is unknown.
                         ambiguous |= response.status == 504;
@@ -354,15 +345,15 @@ impl Client {
         method: &reqwest::Method,
         path: &str,
         body: Option<(&'static str, Vec<u8>)>,
-        confirmation: Option<&str>,
+        headers: &[(&'static str, String)],
         timeout: Duration,
     ) -> Result<Response, AttemptError> {
         let mut request = endpoint.request(method.clone(), path).timeout(timeout);
         if let Some((content_type, body)) = body {
             request = request.header(CONTENT_TYPE, content_type).body(body);
         }
-        if let Some(ids) = confirmation {
-            request = request.header(crate::objects::CONFIRMED_HEADER, ids);
+        for (name, value) in headers {
+            request = request.header(*name, value);
         }
         let mut response = request.send().await.map_err(AttemptError::from)?;
         let status = response.status().as_u16();

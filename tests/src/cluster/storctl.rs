@@ -29,13 +29,12 @@ impl Cluster {
 
     /// Like [`Self::storctl_ok`], with the words of a line.
     pub fn storctl_line(&self, line: &str) -> anyhow::Result<String> {
-        self.storctl_ok(&line.split_whitespace().collect::<Vec<_>>())
+        self.storctl_ok(&words(line))
     }
 
     /// Runs a line that must exit with `status`, and returns both outputs.
     pub fn storctl_exits(&self, line: &str, status: i32) -> anyhow::Result<String> {
-        let (stdout, stderr) =
-            self.storctl_expecting(&line.split_whitespace().collect::<Vec<_>>(), status)?;
+        let (stdout, stderr) = self.storctl_expecting(&words(line), status)?;
         Ok(stdout + &stderr)
     }
 
@@ -47,4 +46,9 @@ impl Cluster {
         );
         Ok((stdout, stderr))
     }
+}
+
+/// A tab stays in its word, as between the fields of a cron expression.
+fn words(line: &str) -> Vec<&str> {
+    line.split([' ', '\n']).filter(|word| !word.is_empty()).collect()
 }

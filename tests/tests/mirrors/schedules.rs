@@ -4,7 +4,7 @@ use anyhow::ensure;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::site::{Pools, SCHEDULE, with_one, with_two};
+use super::site::{Pools, SCHEDULE, mirrored, with_one, with_two};
 use crate::backups::{MIB, fill};
 
 #[test]
@@ -81,5 +81,29 @@ fn standby_in_the_trash_is_named_with_a_remedy_that_works() -> anyhow::Result<()
         b.refused("mirror create db1 --source db1", "volume purge")?;
         b.ok("volume purge db1 --yes")?;
         b.ok("mirror create db1 --source db1").map(drop)
+    })
+}
+
+#[test]
+fn name_that_leaves_its_standby_behind_is_reported_until_it_has_a_new_one() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        mirrored(a, b, 2)?;
+        a.ok("volume clone db1 copy")?;
+        a.ok("volume rename db1 old")?;
+        wait::until(wait::LONG, "the plan names the standby", || {
+            Ok(a.ok("volume rename copy db1 --dry-run")?.contains("a standby"))
+        })?;
+        a.ok("volume rename copy db1")?;
+        a.ok("schedule set dr --volume db1")?;
+        let backup = a.run_schedule("db1")?;
+        a.wait_check("STANDBY_LEFT_BEHIND")?;
+        a.ok("volume set db1 --property stor/standby=none")?;
+        a.wait_healthy()?;
+        a.ok("volume set db1 --property stor/standby=")?;
+        a.wait_check("STANDBY_LEFT_BEHIND")?;
+        b.ok("volume rename db1 old")?;
+        b.ok("mirror create db1 --source db1")?;
+        b.wait_applied("db1", &backup)?;
+        a.wait_healthy()
     })
 }

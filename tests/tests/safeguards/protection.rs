@@ -140,3 +140,40 @@ fn a_preferred_replica_overwrites_only_after_a_confirmation() -> anyhow::Result<
         run_all(cluster, "volume scrub v --prefer s1 --yes --wait")
     })
 }
+
+#[test]
+fn a_class_names_the_volumes_that_lack_its_count() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        run_all(
+            cluster,
+            "class create c --replicas 2\nvolume create v 4Mi --class c",
+        )?;
+        run_all(cluster, "replica remove v --id 0 --yes")?;
+        let warns = |count| {
+            anyhow::Ok(
+                cluster
+                    .storctl_exits(&format!("class set c --replicas {count}"), 0)?
+                    .contains("warning"),
+            )
+        };
+        ensure!(!warns(1)? && warns(2)?);
+        run_all(cluster, "volume set v --class c")?;
+        ensure!(Volume::of(cluster, "v").wait_in_sync()?.replicas.len() == 2);
+        Ok(())
+    })
+}
+
+#[test]
+fn increases_at_the_same_time_add_up() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let cluster = &*cluster;
+        run_all(cluster, "volume create v 4Mi")?;
+        std::thread::scope(|scope| {
+            let all = [(); 4].map(|()| scope.spawn(|| run_all(cluster, "volume resize v +4Mi")));
+            all.into_iter()
+                .try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("panicked"))?)
+        })?;
+        ensure!(Volume::of(cluster, "v").get()?.size_bytes == 20 * MIB);
+        Ok(())
+    })
+}

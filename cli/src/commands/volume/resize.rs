@@ -1,5 +1,8 @@
 //! `storctl volume resize`: grows a volume or cancels a pending resize.
 
+use std::time::{Duration, Instant};
+
+use stor_api::calls::Call;
 use stor_api::client::Client;
 use stor_api::objects::{Volume, VolumeChange};
 use stor_api::{calls, size};
@@ -8,6 +11,12 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse::{self, VolumeSize};
 use crate::wait::{self, PollResult};
+
+/// How long an increase waits for the end of another resize.
+const PENDING_RESIZE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of times that an increase starts again, because the volume has changed.
+const MAX_ATTEMPTS: u32 = 64;
 
 /// The size argument of `volume resize`.
 #[derive(Clone, Copy, Debug)]
@@ -29,12 +38,54 @@ impl NewSize {
 }
 
 pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> Result<(), Failure> {
-    let before = context.client.volume(name).await?;
-    let wanted = match new_size {
-        NewSize::Total(total) => total,
-        NewSize::Increase(bytes) => parse::volume_size(&before.size_bytes.saturating_add(bytes).to_string())
-            .map_err(|error| Failure::new(Exit::Usage, error))?,
+    let (volume, bytes) = match new_size {
+        NewSize::Total(total) => {
+            let before = context.client.volume(name).await?;
+            (request(context, &before, total, None).await?, total.bytes)
+        }
+        NewSize::Increase(bytes) => increase(context, name, bytes).await?,
     };
+    finish(context, volume, bytes).await
+}
+
+/// Adds `bytes` to the size, also if others do so at the same time. Returns the volume and its new size.
+async fn increase(context: &Context, name: &str, bytes: u64) -> Result<(Volume, u64), Failure> {
+    let mut patience = Instant::now() + PENDING_RESIZE_TIMEOUT;
+    for _ in 0..MAX_ATTEMPTS {
+        let mut before = context.client.volume(name).await?;
+        // A resize that stays pending is taken to be an earlier attempt of this one.
+        while before.growing_to_bytes.is_some() && Instant::now() < patience {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            before = context.client.volume(name).await?;
+        }
+        let wanted = parse::volume_size(&before.size_bytes.saturating_add(bytes).to_string())
+            .map_err(|error| Failure::new(Exit::Usage, error))?;
+        let revision = before.growing_to_bytes.is_none().then_some(before.revision);
+        let mut result = request(context, &before, wanted, revision).await;
+        if result
+            .as_ref()
+            .is_err_and(|failure| failure.problem.as_ref().is_some_and(|one| one.status == 412))
+        {
+            if !context.client.has_repeated_a_request() {
+                patience = Instant::now() + PENDING_RESIZE_TIMEOUT;
+                continue;
+            }
+            // The first attempt may have changed the revision.
+            result = request(context, &before, wanted, None).await;
+        }
+        return Ok((result?, wanted.bytes));
+    }
+    Err(Failure::new(Exit::Conflict, format!("volume {name} keeps changing")).help("repeat the command"))
+}
+
+/// Starts the resize. With a `revision`, only if the volume still has it.
+async fn request(
+    context: &Context,
+    before: &Volume,
+    wanted: VolumeSize,
+    revision: Option<u64>,
+) -> Result<Volume, Failure> {
+    let name = &before.name;
     let change = VolumeChange {
         size_bytes: Some(wanted.bytes),
         ..VolumeChange::default()
@@ -55,15 +106,20 @@ pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> 
             size::format(target)
         ));
     }
-    let volume = context.send(calls::change_volume(name, &change)).await?;
+    let call = calls::change_volume(name, &change);
+    context
+        .send(revision.into_iter().fold(call, Call::if_revision))
+        .await
+}
+
+/// Waits until the volume has `bytes`, and prints it.
+async fn finish(context: &Context, volume: Volume, bytes: u64) -> Result<(), Failure> {
+    let name = &volume.name.clone();
     let volume = if context.no_wait {
         volume
     } else {
         let operation = format!("resize of volume {name}");
-        wait::until(context, &operation, || {
-            poll_resize(&context.client, name, wanted.bytes)
-        })
-        .await?
+        wait::until(context, &operation, || poll_resize(&context.client, name, bytes)).await?
     };
     if volume.attachments.iter().any(|one| one.transport == "ublk") {
         context.out.remark(

@@ -35,6 +35,13 @@ statements! {
     FORMER_HOLDERS = "SELECT id FROM volumes v INDEXED BY volumes_renamed WHERE former_names <> '[]' AND retired = 0 \
         AND EXISTS (SELECT 1 FROM json_each(v.former_names) WHERE value = ?1) \
         UNION ALL SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND trash ->> 'name' = ?1";
+    /// The volumes that have the former name of another one. A user can say that a volume needs no standby.
+    SUCCESSIONS = "SELECT f.id AS former, f.name AS former_name, v.id, v.name FROM (\
+        SELECT r.id, r.name, r.tenant, n.value AS was FROM volumes r INDEXED BY volumes_renamed, json_each(r.former_names) n \
+        WHERE former_names <> '[]' UNION ALL \
+        SELECT id, name, tenant, trash ->> 'name' FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL) f \
+        CROSS JOIN volumes v ON v.name = f.was WHERE v.id <> f.id AND v.retired = 0 AND v.tenant IS f.tenant \
+        AND v.properties ->> '$.\"stor/standby\"' IS NOT 'none'";
     BACKED_UP_HOLDERS = "SELECT v.id FROM backed_up_names n CROSS JOIN volumes v ON v.name = n.name \
         WHERE v.tenant IS n.tenant AND NOT EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby)";
     RECORD_NAME = "INSERT OR REPLACE INTO backed_up_names VALUES (?, ?, ?, ?)";
@@ -87,6 +94,30 @@ impl FromRow<'_, SqliteRow> for Holder {
     }
 }
 
+/// A name that has passed from one volume to another.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Succession {
+    /// The ID of the volume that had it.
+    pub former: Uuid,
+    /// What that volume is called now.
+    pub former_name: String,
+    /// The ID of the volume that has it.
+    pub id: Uuid,
+    /// The name.
+    pub name: String,
+}
+
+impl FromRow<'_, SqliteRow> for Succession {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        Ok(Self {
+            former: uuid(row, "former")?,
+            former_name: row.try_get("former_name")?,
+            id: uuid(row, "id")?,
+            name: row.try_get("name")?,
+        })
+    }
+}
+
 /// The settings that protect many volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rules {
@@ -133,6 +164,11 @@ pub fn former_holders<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Load
         let ids: Vec<String> = query(FORMER_HOLDERS, name).values(conn).await?;
         query(HOLDERS, Json(ids)).all(conn).await
     })
+}
+
+/// Loads the names whose former volumes still exist, renamed or in the trash.
+pub fn successions(conn: &mut SqliteConnection) -> Loading<'_, Vec<Succession>> {
+    query(SUCCESSIONS, ()).all(conn)
 }
 
 /// Loads the volumes whose names a schedule has backed up, without the standbys.

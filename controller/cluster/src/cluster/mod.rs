@@ -29,7 +29,7 @@ pub use triage::Triage;
 pub(crate) use triage::ids;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -51,6 +51,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use uuid::Uuid;
 
 use crate::credentials::ControllerCredentials;
 use crate::io_rates::IoHistory;
@@ -101,6 +102,8 @@ pub struct Cluster {
     pub(crate) user_detaches: user_detaches::UserDetaches,
     /// When the last lookup for a plan has failed in each remote.
     pub(crate) unreachable_remotes: Mutex<BTreeMap<String, Instant>>,
+    /// The IDs of the volumes that have a standby in another cluster, as far as the site files are being read.
+    pub(crate) standbys: Mutex<BTreeSet<Uuid>>,
     io_history: Mutex<IoHistory>,
     webhook_deliveries: Mutex<BTreeMap<String, WebhookDelivery>>,
     volume_index: triage::SharedIndex,
@@ -206,6 +209,7 @@ impl Cluster {
             removals: removals::Removals::default(),
             user_detaches: user_detaches::UserDetaches::default(),
             unreachable_remotes: Mutex::default(),
+            standbys: Mutex::default(),
             io_history: Mutex::default(),
             webhook_deliveries: Mutex::default(),
             volume_index: triage::SharedIndex::default(),

@@ -108,7 +108,8 @@ impl Watch {
         let (name, poll) = (&remote.spec.name, cluster.policy.timeouts.mirror_poll);
         let own = local.site(name, &self.others);
         let listens = local.mirrors.iter().any(|(one, _)| one.remote == *name)
-            || recorded(local, name).next().is_some();
+            || recorded(local, name).next().is_some()
+            || local.has_successions;
         let has_news = own != self.sent || self.revisions != revisions(local, name);
         let interval = match () {
             () if has_news && !self.has_failed => Duration::ZERO,
@@ -172,6 +173,8 @@ impl Sites {
             );
             self.remotes.insert(key, watch);
         }
+        let others = self.remotes.values().flat_map(|watch| &watch.others);
+        *stor_host::lock(&cluster.standbys) = others.flat_map(|site| site.standbys.keys().copied()).collect();
         let is_kept = |id: &Uuid| groups.iter().any(|one| one.id == *id);
         self.creations.retain(|id, _| is_kept(id));
         for old in local.recorded.iter().filter(|old| !is_kept(&old.id)) {

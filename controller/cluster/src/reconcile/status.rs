@@ -46,6 +46,11 @@ pub fn summarize<'a>(
         let mut backed_up = protection::backed_up(view.rows()).await?;
         backed_up.retain(|one| !one.is_deleted && !has_backup_schedule(one, &rules));
         let backups_ended: Vec<_> = backed_up.into_iter().map(|one| one.name).collect();
+        let mut standbys_left = protection::successions(view.rows()).await?;
+        standbys_left.retain(|one| {
+            let standbys = stor_host::lock(&cluster.standbys);
+            standbys.contains(&one.former) && !standbys.contains(&one.id)
+        });
         let mirrors = mirror::summaries(view).await?;
         let mirror_groups = mirror::group_summaries(view).await?;
         let targets = target::summaries(view).await?;
@@ -85,6 +90,7 @@ pub fn summarize<'a>(
             snapshots: &snapshots,
             schedules: &schedules,
             backups_ended: &backups_ended,
+            standbys_left: &standbys_left,
             targets: &targets,
             mirrors: &mirrors,
             mirror_groups: &mirror_groups,

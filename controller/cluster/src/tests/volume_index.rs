@@ -133,6 +133,7 @@ fn status_of(
     let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, &observed)).collect();
     let status = status::status(status::StatusInputs {
         backups_ended: &[],
+        standbys_left: &[],
         cluster_id: String::new(),
         controllers: Vec::new(),
         nodes: &[],

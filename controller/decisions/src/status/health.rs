@@ -34,6 +34,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::versions::checks(inputs.observed, &inputs.engine_rollout));
     checks.extend(super::schedules::checks(inputs.schedules));
     checks.extend(inputs.backups_ended.iter().map(super::schedules::backups_ended));
+    checks.extend(inputs.standbys_left.iter().map(super::mirrors::standby_left));
     checks.extend(inputs.targets.iter().filter_map(super::targets::health));
     checks.extend(inputs.mirrors.iter().filter_map(super::mirrors::health));
     checks.extend(

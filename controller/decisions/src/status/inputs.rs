@@ -36,6 +36,8 @@ pub struct StatusInputs<'a> {
     pub schedules: &'a [Schedule],
     /// The volumes whose names have had scheduled backups, and have none now.
     pub backups_ended: &'a [String],
+    /// The names whose former volume has a standby, and whose present one has none.
+    pub standbys_left: &'a [stor_catalogue::protection::Succession],
     /// All targets, as API objects.
     pub targets: &'a [stor_api::objects::Target],
     /// All mirrors, as API objects.

@@ -4,6 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::objects::{Check, Mirror, MirrorGroup, MirrorGroupMember, MirrorState, Severity};
 use stor_backup::lineage::Marker;
 use stor_catalogue::mirror as row;
+use stor_catalogue::protection::Succession;
 use stor_catalogue::remote::Remote;
 use stor_catalogue::schedule::Schedule;
 use stor_catalogue::volume::{Volume, VolumePhase};
@@ -205,6 +206,25 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
         format!("volume/{name}"),
         &remedy,
     ))
+}
+
+pub(super) fn standby_left(
+    Succession {
+        name, former_name, ..
+    }: &Succession,
+) -> Check {
+    check(
+        "STANDBY_LEFT_BEHIND",
+        Severity::Warning,
+        format!(
+            "volume {name} has no standby: the standby of this name follows its former volume, now {former_name}"
+        ),
+        format!("volume/{name}"),
+        &format!(
+            "back up {name}; then, in the standby's cluster, rename the old standby and run storctl mirror create {name} \
+             --source {name}; if it needs no standby: storctl volume set {name} --property stor/standby=none"
+        ),
+    )
 }
 
 pub(super) fn group_health(group: &MirrorGroup) -> Option<Check> {

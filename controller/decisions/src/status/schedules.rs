@@ -143,8 +143,8 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                     "schedule {name} prunes nothing, because its retention comes from a restored catalogue"
                 ),
                 &format!(
-                    "check its rules with storctl schedule describe {name}, then confirm or correct them: storctl \
-                     schedule set {name} --keep {}",
+                    "check its rules with storctl schedule describe {name}, then give the count that you want \
+                     now, which was {} at the time of the backup: storctl schedule set {name} --keep COUNT",
                     schedule.keep
                 ),
             );

@@ -233,6 +233,7 @@ fn status(row: &Volume, observed: &Observations, controllers: Vec<Controller>) -
     let pools = ["s1", "s2"].map(|node| super::pool(&pool_row(node), observed));
     super::status(super::StatusInputs {
         backups_ended: &[],
+        standbys_left: &[],
         cluster_id: "id".into(),
         controllers,
         nodes: &nodes,

@@ -266,13 +266,16 @@ impl PeerHandler for LeaderProxy {
 }
 
 /// Returns whether a request may be retried. A conditional change that may have been applied must not be: the
-/// retry would fail on the revision that the change itself created.
+/// retry would fail on the revision that the change itself created. Neither must a new replica, because the retry would
+/// add another one.
 fn repeatable(request: &HttpRequest, ambiguous: bool) -> bool {
     let conditional = request
         .headers
         .iter()
         .any(|header| header.name == header::IF_MATCH.as_str());
-    !(ambiguous && conditional)
+    let path = request.path_and_query.split('?').next().unwrap_or_default();
+    let adds_replica = request.method == Method::POST.as_str() && path.ends_with("/replicas");
+    !(ambiguous && (conditional || adds_replica))
 }
 
 /// Removes the internal outcome header from a response and returns its value.

@@ -41,7 +41,7 @@ pub struct Call<R> {
     pub path: String,
     /// The JSON body.
     pub body: Option<Vec<u8>>,
-    confirmed: Option<String>,
+    headers: Vec<(&'static str, String)>,
     decode: fn(&[u8]) -> serde_json::Result<R>,
 }
 
@@ -59,7 +59,7 @@ impl Call<()> {
             method,
             path: format!("/api/v1{path}"),
             body: None,
-            confirmed: None,
+            headers: Vec::new(),
             decode: |_| Ok(()),
         }
     }
@@ -83,13 +83,20 @@ impl<R> Call<R> {
 
     /// Has the call refused if it has other consequences than those of a [`PlanDetails::confirmation`].
     pub fn confirmed(mut self, confirmation: Option<String>) -> Self {
-        self.confirmed = confirmation;
+        self.headers
+            .extend(confirmation.map(|ids| (crate::objects::CONFIRMED_HEADER, ids)));
         self
     }
 
-    /// The value for [`CONFIRMED_HEADER`](crate::objects::CONFIRMED_HEADER), if the call has one.
-    pub fn confirmation(&self) -> Option<&str> {
-        self.confirmed.as_deref()
+    /// Has the call fail with status 412 unless the object still has this revision.
+    pub fn if_revision(mut self, revision: u64) -> Self {
+        self.headers.push(("if-match", revision.to_string()));
+        self
+    }
+
+    /// The headers that make the call conditional.
+    pub fn headers(&self) -> &[(&'static str, String)] {
+        &self.headers
     }
 
     /// Sets the body.
@@ -106,7 +113,7 @@ impl<R> Call<R> {
             method: self.method,
             path: self.path,
             body: self.body,
-            confirmed: self.confirmed,
+            headers: self.headers,
             // An `Option` can thus take the empty response to a repeated deletion.
             decode: |bytes| serde_json::from_slice(if bytes.is_empty() { b"null" } else { bytes }),
         }

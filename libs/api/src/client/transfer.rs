@@ -61,7 +61,7 @@ impl Client {
             method,
             path,
             data.map(|data| ("application/octet-stream", data)),
-            None,
+            &[],
         )
         .await
     }

@@ -120,8 +120,8 @@ async fn read_held(
         Destination::Nowhere => transfer.damage.report(backup)?,
         Destination::New(_) | Destination::Existing(_) => transfer.damage.report(backup).map_err(|error| {
             error.with_remedy(
-                "use another backup; to get the intact parts of this one, write them to a file with `storctl backup \
-                 export --partial`, and import that with `storctl volume import`",
+                "use another backup, or repair this one: back up the volume under a new name; to get only the intact \
+                 parts, run `storctl backup export --partial` and `storctl volume import`",
             )
         })?,
     }

@@ -13,7 +13,7 @@ use stor_replication::volume_row::{Change, Rejection, decide};
 use super::{Intent, Placement};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Loading, query, statements};
-use crate::feature_version::FAULT_RECOVERY;
+use crate::feature_version::{FAULT_RECOVERY, PROTECTION};
 use crate::objects::replica::view_rejected;
 use crate::outcome::Outcome;
 
@@ -42,10 +42,13 @@ impl Apply<'_> {
         let (volume, object) = self.volume_to_change(name, None).await?;
         volume.ensure_may(Intent::Resize)?;
         let target = volume.row.size.max(volume.grow_to.unwrap_or(0));
+        // A caller that adds to the size that it has read must learn that another one has done the same.
+        if size != target || self.feature_version >= PROTECTION {
+            expect_revision(&object, expect, volume.row.revision)?;
+        }
         if size == target {
             return Ok(Outcome::Unchanged);
         }
-        expect_revision(&object, expect, volume.row.revision)?;
         if size < target {
             // A repeated older request must not undo a pending resize; that takes a cancellation.
             return Err(view_rejected(&volume, Rejection::CannotShrink { size: target }).into());

@@ -53,7 +53,14 @@ async fn add_left_behind(
         return Ok(());
     }
     let mut all = volumes_matching(view.rows(), VolumeFilter::Class(&new.name)).await?;
-    all.retain(|volume| !placement::outdated_rules(volume, old, new).is_empty());
+    all.retain(|volume| {
+        // The count that a volume has can differ from its rule, after a replica was added or removed.
+        let follows_count = volume.spec.replicas.is_none() && !volume.is_deleted();
+        follows_count && placement::staying_replicas(volume).len() != usize::from(new.replicas)
+            || placement::outdated_rules(volume, old, new)
+                .iter()
+                .any(|rule| rule != "replicas")
+    });
     let names: Vec<String> = all.into_iter().map(|volume| volume.name).collect();
     if !names.is_empty() {
         let mut consequence = LeavesVolumesBehind.because(format!(

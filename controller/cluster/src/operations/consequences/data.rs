@@ -10,9 +10,9 @@ use stor_catalogue::mirror::Switch;
 use stor_catalogue::node::EvacuationMode;
 use stor_catalogue::pool::{self, Device, ReplacePool};
 use stor_catalogue::snapshot::{self, SnapshotFilter, SnapshotReplica};
-use stor_catalogue::volume::{self, TrashVolume, Volume, WithSnapshots};
+use stor_catalogue::volume::{self, TrashVolume, Volume, VolumeFilter, WithSnapshots};
 use stor_catalogue::{Action, schedule};
-use stor_decisions::protection::kept;
+use stor_decisions::protection::{kept, volumes};
 use stor_input::duration;
 
 use super::short_time;
@@ -83,21 +83,176 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         }
         Action::DeletePool(args) => abandoned_snapshots(view, &args.node, Some(&args.name)).await?,
         Action::DeleteNode(args) => abandoned_snapshots(view, &args.name, None).await?,
-        Action::EvacuateNode(args) => (args.mode == Some(EvacuationMode::Lost)).then(|| {
-            DeletesData.because(format!("The replicas on node {} will be given up, and rebuilt from the others.", args.name))
-        }),
+        Action::EvacuateNode(args) => match args.mode {
+            Some(EvacuationMode::Lost) => Some(lost_node(view, &args.name).await?),
+            Some(EvacuationMode::Drain) | None => None,
+        },
         Action::DeleteSchedule(args) => {
             let old = schedule::named(view.rows(), &args.name).await?;
-            let note = |old| format!("the {} of schedule {} are kept, and no longer pruned", kept(&old), args.name);
-            plan.notes.extend(old.map(note));
+            plan.notes.extend(old.map(|old| {
+                let (name, noun) = (&args.name, kept(&old));
+                format!("the {noun} of schedule {name} are kept, and no longer pruned")
+            }));
             None
         }
         // These destroy no data, or only the leader proposes them. The comparison of the protection sees what they
         // take from replicas and backups.
-        Action::SetAnnotation(_) | Action::DeleteAnnotation(_) | Action::AddApiToken(_) | Action::RenewApiToken(_) | Action::DeleteApiToken(_) | Action::Attach(_) | Action::Detach(_) | Action::WithdrawDetach(_) | Action::ChangeSecondary(_) | Action::CreateBackup(_) | Action::CreateFullBackup(_) | Action::RestoreBackup(_) | Action::VerifyBackup(_) | Action::AssignBackupJob(_) | Action::FinishBackupJob(_) | Action::CancelBackupJob { .. } | Action::PrepareCa(_) | Action::RotateCa(_) | Action::DropPreviousCa { .. } | Action::RecoverRevokedKeys { .. } | Action::SetTenantCeiling(_) | Action::SetClassCeiling(_) | Action::SetChecksums(_) | Action::ChecksumsObserved(_) | Action::LostSectorsObserved(_) | Action::CreateClass(_) | Action::ChangeClass(_) | Action::DeleteClass(_) | Action::InitCluster { .. } | Action::RaiseFeatureVersion { .. } | Action::Note(_) | Action::StartRebalance { .. } | Action::EndRebalance { .. } | Action::UpgradeEngines(_) | Action::RollBackEngines(_) | Action::AbortEngineUpgrade(_) | Action::AdvanceEngineRollout(_) | Action::AddToken(_) | Action::RevokeJoinTokens(_) | Action::Join(_) | Action::RecoverEnrollment(_) | Action::LogIn(_) | Action::EndSession { .. } | Action::SetOidc { .. } | Action::CreateMirror(_) | Action::AdvanceMirrors(_) | Action::DeleteMirror { .. } | Action::SetMirrorGroup(_) | Action::DeleteMirrorGroup(_) | Action::CloneStandbys(_) | Action::RegisterNode(_) | Action::ChangeNode(_) | Action::ExpireNode(_) | Action::NodeReported(_) | Action::NodeConnection(_) | Action::CordonNode(_) | Action::ChangePool(_) | Action::PoolsObserved(_) | Action::PoolFailure(_) | Action::PoolIdentified(_) | Action::PoolExtended(_) | Action::PoolRepaired(_) | Action::PoolErrorsObserved(_) | Action::ClearPoolErrors(_) | Action::BeginTimeline(_) | Action::MarkUnverified { .. } | Action::MarkVerified { .. } | Action::CompleteRecovery { .. } | Action::AdoptVolume(_) | Action::CreateRemote(_) | Action::ChangeRemote(_) | Action::DeleteRemote(_) | Action::ReplicasObserved(_) | Action::ReplicaRepaired(_) | Action::ReplicaSlow(_) | Action::ChangeView(_) | Action::PlaceReplica(_) | Action::RedirectMove(_) | Action::RemoveReplica(_) | Action::CreateSchedule(_) | Action::ChangeSchedule(_) | Action::ConfirmRetention { .. } | Action::RequestScheduleRun(_) | Action::StartScheduleRun(_) | Action::ContinueScheduleRun(_) | Action::RewindSchedule(_) | Action::PruneSnapshots(_) | Action::EndScrub(_) | Action::AcknowledgeScrub { .. } | Action::AddSigningKey(_) | Action::RetireSigningKeys { .. } | Action::CreateSnapshots(_) | Action::AdvanceFreeze(_) | Action::CommitSnapshots { .. } | Action::FailSnapshots(_) | Action::SnapshotReplicasObserved(_) | Action::RebuildSnapshotReplica(_) | Action::DropSnapshotReplica(_) | Action::CloneVolume(_) | Action::FailClone(_) | Action::RestoreSnapshot(_) | Action::RetryRestore(_) | Action::UndoRollBack(_) | Action::SnapshotChecked(_) | Action::CreateTarget(_) | Action::ChangeTarget(_) | Action::MoveTarget(_) | Action::AdvanceTarget(_) | Action::DeleteTarget(_) | Action::CreateTenant(_) | Action::ChangeTenant(_) | Action::DeleteTenant(_) | Action::StartImport(_) | Action::FinishImport(_) | Action::StartExport(_) | Action::EndTransfer(_) | Action::CreateVolume(_) | Action::ProtectVolume(_) | Action::UndeleteVolume(_) | Action::AgeTrash { .. } | Action::AcceptNoBackups { .. } | Action::RenameVolume(_) | Action::SetReplicaCount(_) | Action::ResizeVolume(_) | Action::CancelResize(_) | Action::SetMinInSync(_) | Action::SetVolumeProperties(_) | Action::ChangeVolumeClass(_) | Action::SetRateLimits(_) | Action::MarkInitialized(_) | Action::GrowVolume(_) | Action::RekeyVolume(_) | Action::CreateWebhook(_) | Action::AdvanceWebhook(_) | Action::DeleteWebhook { .. } => None,
+        Action::SetAnnotation(_)
+        | Action::DeleteAnnotation(_)
+        | Action::AddApiToken(_)
+        | Action::RenewApiToken(_)
+        | Action::DeleteApiToken(_)
+        | Action::Attach(_)
+        | Action::Detach(_)
+        | Action::WithdrawDetach(_)
+        | Action::ChangeSecondary(_)
+        | Action::CreateBackup(_)
+        | Action::CreateFullBackup(_)
+        | Action::RestoreBackup(_)
+        | Action::VerifyBackup(_)
+        | Action::AssignBackupJob(_)
+        | Action::FinishBackupJob(_)
+        | Action::CancelBackupJob { .. }
+        | Action::PrepareCa(_)
+        | Action::RotateCa(_)
+        | Action::DropPreviousCa { .. }
+        | Action::RecoverRevokedKeys { .. }
+        | Action::SetTenantCeiling(_)
+        | Action::SetClassCeiling(_)
+        | Action::SetChecksums(_)
+        | Action::ChecksumsObserved(_)
+        | Action::LostSectorsObserved(_)
+        | Action::CreateClass(_)
+        | Action::ChangeClass(_)
+        | Action::DeleteClass(_)
+        | Action::InitCluster { .. }
+        | Action::RaiseFeatureVersion { .. }
+        | Action::Note(_)
+        | Action::StartRebalance { .. }
+        | Action::EndRebalance { .. }
+        | Action::UpgradeEngines(_)
+        | Action::RollBackEngines(_)
+        | Action::AbortEngineUpgrade(_)
+        | Action::AdvanceEngineRollout(_)
+        | Action::AddToken(_)
+        | Action::RevokeJoinTokens(_)
+        | Action::Join(_)
+        | Action::RecoverEnrollment(_)
+        | Action::LogIn(_)
+        | Action::EndSession { .. }
+        | Action::SetOidc { .. }
+        | Action::CreateMirror(_)
+        | Action::AdvanceMirrors(_)
+        | Action::DeleteMirror { .. }
+        | Action::SetMirrorGroup(_)
+        | Action::DeleteMirrorGroup(_)
+        | Action::CloneStandbys(_)
+        | Action::RegisterNode(_)
+        | Action::ChangeNode(_)
+        | Action::ExpireNode(_)
+        | Action::NodeReported(_)
+        | Action::NodeConnection(_)
+        | Action::CordonNode(_)
+        | Action::ChangePool(_)
+        | Action::PoolsObserved(_)
+        | Action::PoolFailure(_)
+        | Action::PoolIdentified(_)
+        | Action::PoolExtended(_)
+        | Action::PoolRepaired(_)
+        | Action::PoolErrorsObserved(_)
+        | Action::ClearPoolErrors(_)
+        | Action::BeginTimeline(_)
+        | Action::MarkUnverified { .. }
+        | Action::MarkVerified { .. }
+        | Action::CompleteRecovery { .. }
+        | Action::AdoptVolume(_)
+        | Action::CreateRemote(_)
+        | Action::ChangeRemote(_)
+        | Action::DeleteRemote(_)
+        | Action::ReplicasObserved(_)
+        | Action::ReplicaRepaired(_)
+        | Action::ReplicaSlow(_)
+        | Action::ChangeView(_)
+        | Action::PlaceReplica(_)
+        | Action::RedirectMove(_)
+        | Action::RemoveReplica(_)
+        | Action::CreateSchedule(_)
+        | Action::ChangeSchedule(_)
+        | Action::ConfirmRetention { .. }
+        | Action::RequestScheduleRun(_)
+        | Action::StartScheduleRun(_)
+        | Action::ContinueScheduleRun(_)
+        | Action::RewindSchedule(_)
+        | Action::PruneSnapshots(_)
+        | Action::EndScrub(_)
+        | Action::AcknowledgeScrub { .. }
+        | Action::AddSigningKey(_)
+        | Action::RetireSigningKeys { .. }
+        | Action::CreateSnapshots(_)
+        | Action::AdvanceFreeze(_)
+        | Action::CommitSnapshots { .. }
+        | Action::FailSnapshots(_)
+        | Action::SnapshotReplicasObserved(_)
+        | Action::RebuildSnapshotReplica(_)
+        | Action::DropSnapshotReplica(_)
+        | Action::CloneVolume(_)
+        | Action::FailClone(_)
+        | Action::RestoreSnapshot(_)
+        | Action::RetryRestore(_)
+        | Action::UndoRollBack(_)
+        | Action::SnapshotChecked(_)
+        | Action::CreateTarget(_)
+        | Action::ChangeTarget(_)
+        | Action::MoveTarget(_)
+        | Action::AdvanceTarget(_)
+        | Action::DeleteTarget(_)
+        | Action::CreateTenant(_)
+        | Action::ChangeTenant(_)
+        | Action::DeleteTenant(_)
+        | Action::StartImport(_)
+        | Action::FinishImport(_)
+        | Action::StartExport(_)
+        | Action::EndTransfer(_)
+        | Action::CreateVolume(_)
+        | Action::ProtectVolume(_)
+        | Action::UndeleteVolume(_)
+        | Action::AgeTrash { .. }
+        | Action::AcceptNoBackups { .. }
+        | Action::RenameVolume(_)
+        | Action::SetReplicaCount(_)
+        | Action::ResizeVolume(_)
+        | Action::CancelResize(_)
+        | Action::SetMinInSync(_)
+        | Action::SetVolumeProperties(_)
+        | Action::ChangeVolumeClass(_)
+        | Action::SetRateLimits(_)
+        | Action::MarkInitialized(_)
+        | Action::GrowVolume(_)
+        | Action::RekeyVolume(_)
+        | Action::CreateWebhook(_)
+        | Action::AdvanceWebhook(_)
+        | Action::DeleteWebhook { .. } => None,
     };
     plan.consequences.extend(found);
     Ok(())
+}
+
+async fn lost_node(view: &mut ReadView, node: &str) -> Result<Consequence> {
+    let mut only_there = volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
+    only_there.retain(|one| {
+        one.row
+            .in_sync()
+            .all(|id| one.row.replicas.get(&id).is_some_and(|at| at.node == node))
+    });
+    let names: Vec<_> = only_there.into_iter().map(|one| one.name).collect();
+    let mut message = format!("The replicas on node {node} will be given up, and rebuilt from the others.");
+    if !names.is_empty() {
+        message = format!(
+            "{message} No other node has the current data of {}.",
+            volumes(&names)
+        );
+    }
+    Ok(DeletesData.because(message))
 }
 
 async fn deletion(view: &mut ReadView, name: &str, with_snapshots: bool) -> Result<Consequence> {

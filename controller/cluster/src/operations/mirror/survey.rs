@@ -9,9 +9,10 @@ use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::schedule::{self, Schedule};
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
 use stor_catalogue::volume::{self, Volume};
-use stor_catalogue::{Loading, cluster, last_backup};
+use stor_catalogue::{Loading, cluster, last_backup, protection};
 use stor_decisions::mirror::groups::Knowledge;
 use stor_decisions::mirror::successor;
+use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
@@ -30,6 +31,8 @@ pub(crate) struct Local {
     pub(crate) remotes: Vec<(Remote, Vec<Membership>)>,
     /// Whether groups can be recorded.
     pub(crate) has_sites: bool,
+    /// Whether a name has passed to another volume, and may thus have left a standby behind.
+    pub(crate) has_successions: bool,
 }
 
 impl Local {
@@ -41,6 +44,7 @@ impl Local {
                 recorded: mirror::groups(view.rows()).await?,
                 remotes: Vec::new(),
                 has_sites: cluster::feature_version(view.rows()).await? >= SITES,
+                has_successions: !protection::successions(view.rows()).await?.is_empty(),
             };
             let schedules = schedule::schedules(view.rows()).await?;
             for remote in remote::remotes(view.rows()).await? {
@@ -131,6 +135,20 @@ impl Local {
         let sites = sites.map_err(|_| remote_request::timed_out(&remote.spec, LOOK_TIMEOUT))??;
         Ok(sites.unwrap_or_default().others)
     }
+}
+
+/// Whether another cluster has a standby of the volume. A remote that does not answer knows of none.
+pub(crate) async fn has_standby(ctx: &Context, view: &mut ReadView, volume: VolumeId) -> Result<bool> {
+    let local = Local::load(view).await?;
+    for (remote, _) in &local.remotes {
+        if last_backup::is_backed_up(view.rows(), volume, &remote.spec.name).await?
+            && let Ok(sites) = local.read_sites(ctx, remote, false).await
+            && sites.iter().any(|site| site.standbys.contains_key(&volume.0))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Loads the volumes of the members of some groups.

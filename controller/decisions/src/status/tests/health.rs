@@ -230,6 +230,7 @@ fn many_similar_checks_are_merged_into_one() {
         let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, &observed)).collect();
         let status = status::status(status::StatusInputs {
             backups_ended: &[],
+            standbys_left: &[],
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],
@@ -302,6 +303,7 @@ fn tombstones_are_reported_until_removed() {
     let nodes = [status::node(&node_row("s1", Some("0.1.0")), &observed)];
     let status = status::status(status::StatusInputs {
         backups_ended: &[],
+        standbys_left: &[],
         cluster_id: "id".into(),
         controllers: Vec::new(),
         nodes: &nodes,

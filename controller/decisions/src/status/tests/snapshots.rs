@@ -38,6 +38,7 @@ fn blocked_drain_reports_what_blocks_it() {
         let observed = cluster.observations();
         let status = status::status(status::StatusInputs {
             backups_ended: &[],
+            standbys_left: &[],
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],
