@@ -54,6 +54,7 @@ async function classesAndTenants(page) {
 
 /** The button waits for the preview of what was typed last. */
 async function staleCount(page) {
+  shell("storctl volume set db1 --min-in-sync 1");
   await follow(page, "Set replica count");
   await fill(page, { Replicas: "2" });
   await sees(page, "#preview", "only 2 of its 3");

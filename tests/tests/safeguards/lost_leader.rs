@@ -144,9 +144,14 @@ fn no_committed_change_is_reported_as_not_done() -> anyhow::Result<()> {
         }
         let mut changes: Vec<_> = exchanges.try_iter().collect();
         changes.retain(|(request, _)| !request.starts_with("GET") && !request.contains("dry_run"));
-        let is_wrong =
-            |(_, status): &&(String, String)| status.starts_with("503") || status.starts_with("412");
-        problems.extend(changes.iter().filter(is_wrong).map(|one| format!("{one:?}")));
+        let mut unknown = None;
+        for exchange @ (request, status) in &changes {
+            // A client that repeats a conditional request has been told that the first may have succeeded.
+            if status.starts_with("503") || status.starts_with("412") && unknown != Some(request) {
+                problems.push(format!("{exchange:?}"));
+            }
+            unknown = status.starts_with("504").then_some(request);
+        }
 
         let left_out: BTreeSet<_> = LEFT_OUT.iter().flat_map(|(_, ids)| *ids).collect();
         for [id, method, path] in changing_operations(cluster)? {
