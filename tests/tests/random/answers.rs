@@ -117,7 +117,7 @@ impl World {
                         .all(|id| self.view.snapshots.iter().any(|one| one.id == *id))
             }
             ["snapshot", "delete", ..] => self.view.snapshot(name).is_none(),
-            ["backup", "delete", ..] => self.is_degraded || self.view.backup(name).is_none(),
+            ["backup", "delete", ..] => self.defers(name, false) || self.view.backup(name).is_none(),
             ["volume", "resize", ..] => holds(&|one| {
                 one.volume.growing_to_bytes.is_none()
                     && Some(one.volume.size_bytes) == answer.json["size_bytes"].as_u64()
@@ -159,10 +159,17 @@ impl World {
             .is_some()
     }
 
+    /// The list of backups comes from the storage nodes. If it has failed, the next one shows whether a backup `exists`.
+    fn defers(&mut self, name: &str, exists: bool) -> bool {
+        if !self.view.has_listed_backups {
+            self.model.unlisted_backups.insert(name.to_owned(), exists);
+        }
+        !self.view.has_listed_backups
+    }
+
     fn keep_backup(&mut self, name: &str) -> anyhow::Result<bool> {
         let Some(backup) = self.view.backup(name).cloned() else {
-            // The list of backups comes from the storage nodes.
-            return Ok(self.is_degraded);
+            return Ok(self.defers(name, true));
         };
         self.check_backup(&backup)?;
         Ok(self.keep(&format!("backup {name}"), Some(key_of(&backup))))

@@ -13,7 +13,7 @@ use stor_tests::block::BLOCK;
 use stor_tests::maps;
 
 use super::io::SECTOR;
-use super::model::{Block, Content, Damage, Loss};
+use super::model::{Block, Content, Damage, FLIPPED_BIT, FLIPPED_BYTE, Loss};
 use super::site::View;
 use super::verdicts::{LOST, Outcome, Risk};
 use super::world::World;
@@ -59,10 +59,10 @@ pub(super) fn lacking<'a>(
 /// Changes one bit of each of the 4 KiB blocks.
 fn flip(path: &Path, indices: &[u64]) -> std::io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    for offset in indices.iter().map(|index| index * SECTOR + 100) {
+    for offset in indices.iter().map(|index| index * SECTOR + FLIPPED_BYTE as u64) {
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset)?;
-        file.write_all_at(&[byte[0] ^ 0x10], offset)?;
+        file.write_all_at(&[byte[0] ^ FLIPPED_BIT], offset)?;
     }
     file.sync_all()
 }
@@ -257,6 +257,7 @@ impl World {
             "remove-table" => fs::remove_file(&victim.table),
             _ => flip(&victim.table, &[maps::TABLE / SECTOR]),
         };
+        self.harmed.insert((id.clone(), node.to_owned()));
         if harm.ends_with("table") {
             let gap = self.is_degraded.then_some(Risk::NoTable);
             self.model.change(&id, |content, _| {
@@ -266,7 +267,7 @@ impl World {
                 }
             });
         } else {
-            self.is_degraded = true;
+            (self.is_degraded, self.has_lost_storage) = (true, true);
         }
         Ok(result.is_ok())
     }

@@ -54,6 +54,7 @@ impl World {
         let was_calm = !self.is_degraded && !self.is_busy && self.view.volumes.iter().all(is_at_rest);
         let (before, source) = (settings(&self.view), self.source(words));
         let scrubs_before = words.get(2).and_then(|name| self.scrubs(name));
+        let warnings = (!is_dry).then(|| self.heed_plan(&line)).transpose()?;
         let mut answer = self.site.interrupted(&line, interrupt)?;
         if answer.outcome == Outcome::Refused
             && !is_dry
@@ -113,7 +114,13 @@ impl World {
                 self.compare_export(object, &source.context("the exported object is unknown")?, size)?;
             }
             _ if answer.outcome == Outcome::Failed => self.check_failure(words, &answer)?,
-            _ if is_done && is_observed => self.check_done(words, &answer)?,
+            _ if is_done && is_observed => {
+                self.check_done(words, &answer)?;
+                let renamed = words.get(3).copied().filter(|_| words[1] == "rename");
+                if let Some((name, warnings)) = new_volume(words).or(renamed).zip(warnings) {
+                    self.check_successor(name, &warnings)?;
+                }
+            }
             _ => {}
         }
         Ok(answer.outcome)
@@ -218,11 +225,17 @@ impl World {
             ["backup", "delete", name, ..] => {
                 let key = self.view.backup(name).map(key_of).unwrap_or_default();
                 self.model.kept.remove(&key);
+                self.model.unlisted_backups.remove(*name);
                 self.view.backups.retain(|one| key_of(one) != key);
             }
             ["schedule", "run" | "set", ..] => {
                 self.model.kept.retain(|_, object| !object.contains(SCHEDULED));
+                self.model
+                    .unlisted_backups
+                    .retain(|name, _| !name.contains(SCHEDULED));
             }
+            ["volume", "attach", ..] if words.contains(&"--force") => _ = self.ended_engines.insert(id),
+            ["node", "lost", ..] => self.has_lost_storage = true,
             ["pool", "replace", _, "--node", node, ..] => {
                 self.faults.retain(|fault| fault.victim != *node);
                 for (object, id) in self.objects() {

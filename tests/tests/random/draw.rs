@@ -16,13 +16,15 @@ const FIRST_VOLUME: &str = "volume import NEW {dir}/image --replicas 2|2|2|3";
 const MAKE_ROOM: &str =
     "volume export PEER {dir}/exported --force; volume detach PEER; volume delete PEER --snapshots";
 
-type Operation = (Group, u64, &'static str);
+pub(super) type Operation = (Group, u64, &'static str);
 
 pub(super) struct Draw {
     rng: LossRng,
     features: Vec<Group>,
     faults: Vec<Group>,
     may_restart: bool,
+    /// Operations that are drawn for every second step.
+    favourites: Vec<Operation>,
     last: Option<Operation>,
     /// The starts of the templates to draw next, the last one first.
     reactions: Vec<&'static str>,
@@ -41,6 +43,7 @@ impl Draw {
             features: vec![Group::Io],
             faults: Vec::new(),
             may_restart,
+            favourites: Vec::new(),
             last: None,
             reactions: Vec::new(),
             volume: VOLUMES[0].to_owned(),
@@ -54,6 +57,18 @@ impl Draw {
             .map(|_| draw.pick(&faults))
             .collect();
         draw
+    }
+
+    pub(super) fn favouring(mut self, operations: &[Operation]) -> Self {
+        if operations.iter().any(|one| one.0 == Group::Controllers) {
+            self.faults.push(Group::Controllers);
+        }
+        // An operation may need what the others of its feature leave behind.
+        let groups = operations.iter().map(|one| one.0);
+        self.features
+            .extend(groups.filter(|group| FEATURES.contains(group)));
+        self.favourites = operations.to_vec();
+        self
     }
 
     fn pick<T: Clone>(&mut self, items: &[T]) -> T {
@@ -89,6 +104,9 @@ impl Draw {
     }
 
     fn operation(&mut self) -> Operation {
+        if !self.favourites.is_empty() && self.chance(50) {
+            return self.pick(&self.favourites.clone());
+        }
         let Some(last) = self.last else {
             return self.of_groups(&self.features.clone());
         };

@@ -2,13 +2,14 @@
 
 use std::fs;
 
+use anyhow::bail;
 use stor_api::objects::VolumeState;
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::POOL;
-use stor_tests::{maps, process, reflink};
+use stor_tests::cluster::{CLIENT, POOL, STORAGE};
+use stor_tests::{maps, process, reflink, wait};
 
 use super::site::DISK_BYTES;
-use super::verdicts::Risk;
+use super::verdicts::{CRASH, Risk};
 use super::world::World;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +39,8 @@ impl World {
             victim: victim.to_owned(),
             kind,
         });
-        self.is_degraded = true;
+        (self.is_degraded, self.was_at_rest) = (true, false);
+        self.has_lost_storage |= kind == Kind::FailedPool;
         let without_table = self
             .model
             .contents
@@ -96,7 +98,8 @@ impl World {
         let Some(&pid) = engines.iter().flatten().next() else {
             return false;
         };
-        self.is_degraded = true;
+        self.ended_engines.extend(volume.map(|one| one.volume.id.clone()));
+        (self.is_degraded, self.was_at_rest) = (true, false);
         // The engine may have just exited.
         if fault == "kill-engine" {
             return process::kill(pid, &dir).is_ok();
@@ -114,6 +117,40 @@ impl World {
         self.record(daemon, Kind::WrongClock);
         self.site.cluster.start_with_wall_clock(daemon, seconds)?;
         Ok(true)
+    }
+
+    /// Ends what a fault or an unfinished command excuses, once the cluster has been at rest after two steps in a row.
+    pub(super) fn end_excuses(&mut self) -> anyhow::Result<()> {
+        let is_at_rest = (self.is_degraded || self.is_busy)
+            && self.faults.is_empty()
+            && self.unfinished_jobs()?.is_none()
+            && self.health_problem()?.is_none();
+        if is_at_rest && self.was_at_rest {
+            // Nothing may have met a harmed file yet.
+            (self.is_degraded, self.is_busy) = (self.is_degraded && !self.harmed.is_empty(), false);
+        }
+        self.was_at_rest = is_at_rest;
+        Ok(())
+    }
+
+    /// Checks that no process has panicked or exited without a step. All faults must have ended.
+    pub(super) fn check_processes(&self) -> anyhow::Result<()> {
+        let cluster = &self.site.cluster;
+        for daemon in cluster.controllers().iter().chain(&STORAGE).chain([&CLIENT]) {
+            // A daemon that has just been started has no command line while it replaces its start script.
+            let description = format!("{daemon} runs, as invariant {CRASH} demands");
+            wait::until(wait::LONG / 5, &description, || Ok(cluster.pid(daemon).is_some()))?;
+            let is_crash = |line: &&str| {
+                // Status 101 is a panic.
+                let is_excused =
+                    self.ended_engines.iter().any(|id| line.contains(id)) && !line.contains(": 101");
+                line.contains("panicked") || line.contains("the engine exited unexpectedly") && !is_excused
+            };
+            if let Some(line) = cluster.log(daemon).lines().find(is_crash) {
+                bail!("{CRASH}: {daemon} has logged {line}");
+            }
+        }
+        Ok(())
     }
 
     /// Ends all faults, or those of one daemon.

@@ -1,4 +1,4 @@
-//! Operates Stor at random, with faults, and checks six invariants against a small model.
+//! Operates Stor at random, with faults, and checks nine invariants against a small model.
 //!
 //! `docs/dev/random-operations.md` describes the steps, the invariants and the variables.
 
@@ -17,6 +17,8 @@ mod faults;
 mod io;
 mod model;
 mod operations;
+mod protection;
+mod serving;
 mod settle;
 mod shrink;
 mod site;
@@ -34,7 +36,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use stor_tests::cluster::Cluster;
 use stor_tests::{reflink, skip};
 
-use draw::Draw;
+use draw::{Draw, Operation};
 use operations::OPERATIONS;
 use shrink::{Run, replay, shrink};
 use verdicts::{Summary, invariant};
@@ -42,7 +44,10 @@ use world::World;
 
 const STEPS: usize = 30;
 /// From this many seeds on, every operation must have succeeded.
-const SEEDS_FOR_ALL_OPERATIONS: u64 = 200;
+const SEEDS_FOR_ALL_OPERATIONS: u64 = 20;
+/// The operations that have not are then favoured in up to this many rounds of further seeds.
+const EXTRA_ROUNDS: u64 = 8;
+const SEEDS_PER_ROUND: u64 = 3;
 
 fn setting(name: &str, default: u64) -> anyhow::Result<u64> {
     let name = format!("STOR_RANDOM_{name}");
@@ -74,10 +79,10 @@ fn operate(world: &mut World, mut draw: Draw) -> anyhow::Result<()> {
     world.step("settle").map(drop)
 }
 
-fn run_seed(seed: u64) -> anyhow::Result<Run> {
-    let mut draw = Draw::new(seed, true);
+fn run_seed(seed: u64, favourites: &[Operation]) -> anyhow::Result<Run> {
+    let mut draw = Draw::new(seed, true).favouring(favourites);
     let mut world = World::start(&draw.cluster())?;
-    let result = operate(&mut world, draw);
+    let result = world.step("steady").and_then(|_| operate(&mut world, draw));
     Ok((world, result))
 }
 
@@ -175,15 +180,17 @@ fn run_seeds(first: u64, count: u64) -> anyhow::Result<()> {
     if !can_run() {
         return Ok(());
     }
-    let summary = run_all(&named_seeds(first, count), |seed| report(run_seed(*seed)?))?;
-    let untested: Vec<_> = OPERATIONS
-        .iter()
-        .filter(|(_, _, template)| !summary.has_succeeded(template))
-        .collect();
-    ensure!(
-        count < SEEDS_FOR_ALL_OPERATIONS || untested.is_empty(),
-        "these never succeeded: {untested:?}"
-    );
+    let mut summary = run_all(&named_seeds(first, count), |seed| report(run_seed(*seed, &[])?))?;
+    for round in (0..=EXTRA_ROUNDS).filter(|_| count >= SEEDS_FOR_ALL_OPERATIONS) {
+        let mut untested = OPERATIONS.to_vec();
+        untested.retain(|(_, _, template)| !summary.has_succeeded(template));
+        if untested.is_empty() {
+            break;
+        }
+        ensure!(round < EXTRA_ROUNDS, "these never succeeded: {untested:?}");
+        let seeds = named_seeds(first + count + round * SEEDS_PER_ROUND, SEEDS_PER_ROUND);
+        summary.add(&run_all(&seeds, |seed| report(run_seed(*seed, &untested)?))?);
+    }
     Ok(())
 }
 

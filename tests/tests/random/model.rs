@@ -8,7 +8,12 @@ use std::ops::Range;
 
 use stor_tests::block;
 
+use super::protection::Protection;
 use super::verdicts::Risk;
+
+/// The test damages a block by changing this bit of this byte.
+pub(super) const FLIPPED_BIT: u8 = 0x10;
+pub(super) const FLIPPED_BYTE: usize = 100;
 
 /// Whether a read may fail, because the test has left this object no good copy of the block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +60,13 @@ impl Block {
 
     pub(super) fn may_be(&self, index: u64, bytes: &[u8]) -> bool {
         self.tags().iter().any(|tag| bytes == content_of(index, *tag))
+    }
+
+    /// Whether `bytes` are what the test's damage has made of the block.
+    pub(super) fn may_be_damaged(&self, index: u64, bytes: &[u8]) -> bool {
+        let mut restored = bytes.to_vec();
+        restored[FLIPPED_BYTE] ^= FLIPPED_BIT;
+        self.may_be(index, &restored)
     }
 
     /// Whether it must be readable, with the right content.
@@ -189,6 +201,10 @@ pub(super) struct Model {
     pub kept: BTreeMap<String, String>,
     /// The number of replicas that the operator has asked for, by volume ID.
     pub replicas: BTreeMap<String, usize>,
+    /// What each volume had when it was last at rest, by ID, unless a command has warned about it since.
+    pub protection: BTreeMap<String, Protection>,
+    /// The backups that were created, or else deleted, while they could not be listed. The next listing must show that.
+    pub unlisted_backups: BTreeMap<String, bool>,
     /// The IDs of the snapshots that were deleted together with a volume, by its ID. They come back with it.
     pub deleted_with: BTreeMap<String, Vec<String>>,
 }

@@ -14,10 +14,11 @@ use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
 
 use super::io::EXPORTED;
-use super::model::{Block, Model};
+use super::model::{Block, Damage, Model};
+use super::serving::STEADY_VOLUME;
 use super::site::{EXTRA_POOL, is_at_rest};
 use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, UNSETTLED};
-use super::world::{STEADY_VOLUME, World};
+use super::world::World;
 
 /// The advice of `status` that the test follows at once.
 const ACKNOWLEDGEMENTS: [&str; 2] = ["pool clear-errors", "--acknowledge"];
@@ -37,6 +38,7 @@ type Pending = Option<String>;
 impl World {
     pub(super) fn settle(&mut self) -> anyhow::Result<()> {
         self.heal(None)?;
+        self.check_processes()?;
         self.until(UNSETTLED, Self::lift_restrictions)?;
         self.until(UNSETTLED, Self::unfinished_jobs)?;
         for (number, one) in self.view.trash.clone().iter().enumerate() {
@@ -60,7 +62,9 @@ impl World {
         self.until(UNSETTLED, Self::leftover)?;
         (self.model, self.is_degraded, self.is_busy) = (Model::default(), false, false);
         self.damaged_packs.clear();
-        Ok(())
+        self.harmed.clear();
+        self.has_lost_storage = false;
+        self.check_processes()
     }
 
     /// Waits until nothing is pending, and meanwhile does what `status` advises.
@@ -91,7 +95,10 @@ impl World {
                     .next()
                     .unwrap_or_default()
                     .trim();
-                let is_repair = may_repair && REPAIRS.iter().any(|verb| line.starts_with(verb));
+                let volume = line.split([' ', '@']).nth(2).unwrap_or_default();
+                let is_repair = may_repair
+                    && REPAIRS.iter().any(|verb| line.starts_with(verb))
+                    && self.may_need_operator(volume);
                 let is_plain = !line.contains(char::is_uppercase)
                     && !line.contains("--accept")
                     && !line.contains("--force");
@@ -108,13 +115,26 @@ impl World {
         Ok(())
     }
 
+    /// Whether the test has done something to a volume's data. From other faults, the cluster must recover alone.
+    fn may_need_operator(&self, volume: &str) -> bool {
+        let is_struck = |(_, id): &(String, String)| {
+            let content = self.model.get(id);
+            let damaged = content.indices(|block| block.damage != Damage::None || !block.is_owed());
+            !damaged.is_empty() || !content.without_table.is_empty()
+        };
+        self.has_lost_storage || self.family(volume).iter().any(is_struck)
+    }
+
     fn lower_minimums(&mut self) -> anyhow::Result<()> {
         for volume in self.view.volumes.clone().into_iter().map(|one| one.volume) {
             let working = volume
                 .replicas
                 .iter()
                 .filter(|one| one.state == ReplicaState::InSync);
-            if volume.min_in_sync > 1 && working.count() < volume.min_in_sync.into() {
+            if volume.min_in_sync > 1
+                && working.count() < volume.min_in_sync.into()
+                && self.may_need_operator(&volume.name)
+            {
                 *self.summary.excused.entry(Risk::Minimum).or_default() += 1;
                 self.step(&format!("volume set {} --min-in-sync 1", volume.name))?;
             }
@@ -156,7 +176,7 @@ impl World {
         Ok(pending)
     }
 
-    fn unfinished_jobs(&mut self) -> anyhow::Result<Pending> {
+    pub(super) fn unfinished_jobs(&mut self) -> anyhow::Result<Pending> {
         let (Some(jobs), true) = (self.site.get::<Vec<BackupJob>>("backup jobs")?, self.observe()?) else {
             return Ok(Some("the controllers do not answer".to_owned()));
         };
@@ -172,34 +192,43 @@ impl World {
 
     fn read_everything(&mut self) -> anyhow::Result<()> {
         for name in self.volume_names() {
-            self.until(LOST, |world| {
-                // An unfinished import is deleted.
-                let Some(volume) = world.view.volume(&name).filter(|one| !one.retired) else {
-                    return Ok(None);
-                };
-                if volume.volume.attachments.is_empty() {
-                    world.step(&format!(
-                        "volume attach {name} --node {CLIENT} --transport socket"
-                    ))?;
-                }
-                Ok((world.read(&name, false)? != Outcome::Done).then(|| format!("{name} cannot be read")))
-            })?;
+            self.read_volume(&name)?;
         }
-        for snapshot in self.view.snapshots.clone() {
-            let name = format!("{}@{}", snapshot.volume, snapshot.name);
+        for (number, snapshot) in self.view.snapshots.clone().into_iter().enumerate() {
+            let (name, mut is_read) = (format!("{}@{}", snapshot.volume, snapshot.name), false);
             self.until(LOST, |world| {
-                let is_read = world.view.snapshot(&name).is_none()
+                is_read = world.view.snapshot(&name).is_none()
                     || world.step(&format!("volume export {name} {{dir}}/{EXPORTED} --force"))?
                         == Outcome::Done;
                 let is_owed = world.model.get(&snapshot.id).is_owed();
                 Ok((!is_read && is_owed).then(|| format!("{name} cannot be exported")))
             })?;
+            // One lost block ends an export, but a clone has all the others.
+            if !is_read {
+                self.insist(&format!("volume create salvaged{number} --from-snapshot {name}"))?;
+                self.read_volume(&format!("salvaged{number}"))?;
+            }
         }
         self.view
             .backups
             .clone()
             .iter()
             .try_for_each(|backup| self.check_backup(backup))
+    }
+
+    fn read_volume(&mut self, name: &str) -> anyhow::Result<()> {
+        self.until(LOST, |world| {
+            // An unfinished import is deleted.
+            let Some(volume) = world.view.volume(name).filter(|one| !one.retired) else {
+                return Ok(None);
+            };
+            if volume.volume.attachments.is_empty() {
+                world.step(&format!(
+                    "volume attach {name} --node {CLIENT} --transport socket"
+                ))?;
+            }
+            Ok((world.read(name, false)? != Outcome::Done).then(|| format!("{name} cannot be read")))
+        })
     }
 
     /// Overwrites or deletes what the test has destroyed, as the manual says.
@@ -258,7 +287,7 @@ impl World {
             .or(snapshot.map(|one| format!("{one:?}")))
     }
 
-    fn health_problem(&mut self) -> anyhow::Result<Pending> {
+    pub(super) fn health_problem(&mut self) -> anyhow::Result<Pending> {
         let is_healthy = self
             .site
             .get::<Status>("status")?

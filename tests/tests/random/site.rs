@@ -41,6 +41,10 @@ pub(super) struct View {
     pub backups: Vec<Backup>,
     /// The volumes in the trash that have given up their names.
     pub trash: Vec<VolumeDetails>,
+    /// The volume of the writer.
+    pub steady: Option<VolumeDetails>,
+    /// The backups come from this listing, and not from an earlier one.
+    pub has_listed_backups: bool,
 }
 
 impl View {

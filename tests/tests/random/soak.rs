@@ -8,11 +8,11 @@ use anyhow::{Context as _, ensure};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::volume::Volume;
-use stor_tests::writer::{OnLoss, Writer};
 
 use super::draw::Draw;
-use super::verdicts::{LEAK, Outcome};
-use super::world::{STEADY_VOLUME, World};
+use super::serving::STEADY_VOLUME;
+use super::verdicts::LEAK;
+use super::world::World;
 
 /// Each measure, with the growth that is noise in addition to a twentieth.
 const MEASURES: [(&str, u64); 4] = [
@@ -32,20 +32,11 @@ type Sample = BTreeMap<String, [u64; 4]>;
 pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow::Result<()> {
     // The first `wait` makes the controller build its OpenAPI document, which grows the heap by 10 MiB, once. A run may
     // draw that command at any time.
-    for command in [
-        format!("volume create {STEADY_VOLUME} 8Mi"),
-        format!("wait volume {STEADY_VOLUME} --for state=healthy"),
-    ] {
-        let answer = world.site.storctl(&command)?;
-        ensure!(answer.outcome == Outcome::Done, "{}", answer.stderr);
-    }
-    let medium = Volume::of(&world.site.cluster, STEADY_VOLUME).attach_socket()?;
-    let writer = Writer::start(&medium, OnLoss::Fail)?;
-    writer.slow_down(200);
+    world.step("steady")?;
+    world.step(&format!("wait volume {STEADY_VOLUME} --for state=healthy"))?;
     let (start, mut samples) = (Instant::now(), Vec::new());
     for seed in first_seed.. {
         super::operate(world, Draw::new(seed, false))?;
-        writer.wait_for(10)?;
         let sample = measure(world)?;
         println!("{} s, seed {seed}: {sample:?}", start.elapsed().as_secs());
         samples.push(sample);
@@ -53,8 +44,6 @@ pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow
             break;
         }
     }
-    let mut history = writer.stop()?;
-    Volume::of(&world.site.cluster, STEADY_VOLUME).verify(&medium, &mut history)?;
     check_flat(&samples)
 }
 

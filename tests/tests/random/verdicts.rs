@@ -10,11 +10,24 @@ pub(super) const NOT_DONE: &str = "3 (status 0 means done, and a refusal changes
 pub(super) const FALSE_HEALTH: &str = "4 (HEALTH_OK is a promise)";
 pub(super) const UNSETTLED: &str = "5 (it settles)";
 pub(super) const LEAK: &str = "6 (nothing leaks)";
+pub(super) const STALLED: &str = "7 (it keeps serving)";
+pub(super) const UNPROTECTED: &str = "8 (protection is kept)";
+pub(super) const CRASH: &str = "9 (nothing crashes)";
 
 /// The invariant that an error violates, or `None` for an error of the test itself.
 pub(super) fn invariant(error: &anyhow::Error) -> Option<&'static str> {
     let text = format!("{error:#}");
-    let all = [WRONG_BYTE, LOST, NOT_DONE, FALSE_HEALTH, UNSETTLED, LEAK];
+    let all = [
+        WRONG_BYTE,
+        LOST,
+        NOT_DONE,
+        FALSE_HEALTH,
+        UNSETTLED,
+        LEAK,
+        STALLED,
+        UNPROTECTED,
+        CRASH,
+    ];
     all.into_iter().find(|invariant| text.contains(invariant))
 }
 

@@ -1,6 +1,7 @@
 //! A site together with its model: runs one step, and keeps the model in line with what the cluster lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,14 +12,13 @@ use stor_tests::wait;
 
 use super::faults::Fault;
 use super::model::{Content, Key, Loss, Model};
+use super::serving::{Progress, STEADY_VOLUME};
 use super::site::{Site, View};
-use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, Summary};
+use super::verdicts::{FALSE_HEALTH, LOST, NOT_DONE, Outcome, Risk, Summary};
 
-/// The volume of the soak's writer. Steps and the model leave it alone.
-pub(super) const STEADY_VOLUME: &str = "steady";
 /// The start of the names of all schedules, and thus of their snapshots and backups.
 pub(super) const SCHEDULED: &str = "auto-";
-/// How long a command or a request is given. One that takes longer has an unknown outcome, which is no violation.
+/// How long a command is given. One that takes longer has an unknown outcome, which is no violation.
 const PATIENCE: Duration = Duration::from_secs(12);
 const PATIENCE_UNDER_FAULTS: Duration = Duration::from_secs(4);
 
@@ -31,8 +31,17 @@ pub(super) struct World {
     pub faults: Vec<Fault>,
     /// The IDs of the volumes with a damaged pack, each with whether a job has met the damage.
     pub damaged_packs: BTreeMap<String, bool>,
-    /// A process, a pool or a whole file has failed since the cluster last settled.
+    /// The objects with a harmed file or table, each as its ID and the node.
+    pub harmed: BTreeSet<(String, String)>,
+    /// A pool has failed, a node was declared lost or a data file was harmed. The operator may have to act.
+    pub has_lost_storage: bool,
+    /// The IDs of the volumes whose engines a step has ended.
+    pub ended_engines: BTreeSet<String>,
+    pub writer: Option<Arc<Mutex<Progress>>>,
+    /// The cluster has not yet recovered from the fault of a process, a pool or a whole file.
     pub is_degraded: bool,
+    /// The cluster was at rest after the previous step.
+    pub was_at_rest: bool,
     /// A command may still be in progress.
     pub is_busy: bool,
     /// The steps so far. Their number is the tag of the current one.
@@ -85,7 +94,12 @@ impl World {
             summary: Summary::default(),
             faults: Vec::new(),
             damaged_packs: BTreeMap::new(),
+            harmed: BTreeSet::new(),
+            has_lost_storage: false,
+            ended_engines: BTreeSet::new(),
+            writer: None,
             is_degraded: false,
+            was_at_rest: false,
             is_busy: false,
             steps: vec![step.to_owned()],
             depth: 0,
@@ -117,7 +131,13 @@ impl World {
         let outcome = self.dispatch(step).with_context(|| format!("in `{step}`"));
         self.depth -= 1;
         if self.depth == 0 && outcome.is_ok() {
-            self.check_health()?;
+            let mut check = || {
+                self.check_writer()?;
+                self.check_health()?;
+                self.check_protection()?;
+                self.end_excuses()
+            };
+            check().with_context(|| format!("after `{step}`"))?;
         }
         outcome
     }
@@ -136,8 +156,8 @@ impl World {
             ["discard", volume, first, count] => {
                 return self.write(volume, first.parse()?, count.parse()?, true);
             }
-            ["flush", volume] => return Ok(self.flush(volume)),
-            ["read", volume] => return self.read(volume, !self.is_degraded && !self.is_busy),
+            ["flush", volume] => return self.flush(volume),
+            ["read", volume] => return self.read(volume, true),
             ["damage", object, node, first, count] => {
                 self.damage(object, node, first.parse()?, count.parse()?)?
             }
@@ -160,6 +180,7 @@ impl World {
                 thread::sleep(Duration::from_secs(seconds.parse()?));
                 true
             }
+            ["steady"] => self.start_writer().map(|()| true)?,
             ["settle"] => self.settle().map(|()| true)?,
             ["interrupt", millis, ..] => {
                 return self.command(&words[2..], Some(Duration::from_millis(millis.parse()?)));
@@ -229,7 +250,9 @@ impl World {
             trash = listed;
             trash.retain(|one| volumes.iter().all(|other| other.volume.id != one.volume.id));
         }
-        volumes.retain(|one| one.volume.name != STEADY_VOLUME);
+        let steady = volumes
+            .extract_if(.., |one| one.volume.name == STEADY_VOLUME)
+            .next();
         snapshots.retain(|one| volumes.iter().any(|volume| volume.volume.name == one.volume));
         snapshots.sort_by(|one, other| one.created.cmp(&other.created));
         let has_listed_backups = backups.is_some();
@@ -240,9 +263,11 @@ impl World {
             snapshots,
             backups,
             trash,
+            steady,
+            has_listed_backups,
         };
         let before = std::mem::replace(&mut self.view, view);
-        self.adopt_new_objects(has_listed_backups);
+        self.adopt_new_objects();
         self.excuse_removals(&before);
         // Nobody has watched the replicas of a volume while it was in the trash.
         for (object, id) in self.objects() {
@@ -252,10 +277,19 @@ impl World {
             }
         }
         self.check_nothing_vanished(&before)?;
+        if has_listed_backups {
+            for (name, exists) in std::mem::take(&mut self.model.unlisted_backups) {
+                let is_listed = self.view.backup(&name).is_some();
+                ensure!(
+                    is_listed == exists,
+                    "{NOT_DONE}: backup {name} is listed: {is_listed}"
+                );
+            }
+        }
         Ok(true)
     }
 
-    fn adopt_new_objects(&mut self, has_listed_backups: bool) {
+    fn adopt_new_objects(&mut self) {
         let (model, view) = (&mut self.model, &self.view);
         for details in &view.volumes {
             let (id, name) = (&details.volume.id, &details.volume.name);
@@ -293,7 +327,7 @@ impl World {
             .volumes
             .iter()
             .map(|one| &one.volume.id)
-            .filter(|_| has_listed_backups)
+            .filter(|_| view.has_listed_backups)
         {
             let recent = Content {
                 follows: Some(id.clone()),
@@ -377,13 +411,19 @@ impl World {
             if status.is_none_or(|status| status.health != Health::Ok) || !self.observe()? {
                 return Ok(Ok(()));
             }
-            for (volume, is_deleted) in self.view.volumes.iter().map(|one| (&one.volume, one.retired)) {
-                let newest = self.view.backups_of(&volume.name).next();
+            for (volume, is_deleted) in self
+                .view
+                .volumes
+                .clone()
+                .iter()
+                .map(|one| (&one.volume, one.retired))
+            {
+                let newest = self.view.backups_of(&volume.name).next().cloned();
                 if !is_deleted && self.model.get(&volume.id).has_met_loss() {
                     return Ok(Err(format!("{} has lost a block", volume.name)));
                 } else if let Some(backup) =
                     newest.filter(|one| self.damaged_packs.get(&one.volume_id) == Some(&true))
-                    && self.export_backup(backup)?.outcome != Outcome::Done
+                    && self.export_backup(&backup, "")?.outcome != Outcome::Done
                 {
                     return Ok(Err(format!(
                         "the newest backup of {} cannot be restored",
