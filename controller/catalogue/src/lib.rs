@@ -16,6 +16,7 @@ pub mod log_filter;
 mod mutations;
 mod objects;
 pub mod outcome;
+mod rehearsal;
 mod state_machine;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ pub use command::{Action, Command};
 pub use db::Loading;
 pub use objects::*;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
+pub use rehearsal::rehearse;
 pub use state_machine::{apply, check};
 pub use time::Time;
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Connection as _, FromRow, Row, SqliteConnection};
+use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
@@ -13,9 +13,8 @@ use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, Result, json, query, statements, uuid};
 use crate::feature_version::PROTECTION;
 use crate::objects::schedule::{self, Schedule};
-use crate::objects::{class, remote, volume};
+use crate::objects::{class, remote};
 use crate::outcome::Outcome;
-use crate::{Command, apply};
 
 /// Number of names without a volume that stay recorded.
 const MAX_UNUSED_NAMES: u32 = 1000;
@@ -67,7 +66,7 @@ pub struct Holder {
     pub properties: BTreeMap<String, String>,
     /// It can be neither deleted nor rolled back.
     pub protected: bool,
-    /// See [`volume::Volume::is_deleted`].
+    /// See [`crate::volume::Volume::is_deleted`].
     pub is_deleted: bool,
     /// It has a mirror.
     pub is_mirrored: bool,
@@ -176,34 +175,6 @@ pub fn backed_up(conn: &mut SqliteConnection) -> Loading<'_, Vec<Holder>> {
     Box::pin(async move {
         let ids: Vec<String> = query(BACKED_UP_HOLDERS, ()).values(conn).await?;
         query(HOLDERS, Json(ids)).all(conn).await
-    })
-}
-
-/// Applies `commands` from the log position `index` on, and rolls them back. Returns the state before and after them,
-/// with the volumes that they change. A rejected command ends the list. `conn` must be able to write.
-pub fn rehearse(conn: &mut SqliteConnection, index: u64, commands: Vec<Command>) -> Loading<'_, [State; 2]> {
-    Box::pin(async move {
-        let position = volume::changes::position(conn).await?;
-        let mut trial = conn.begin().await?;
-        for (index, command) in (index..).zip(&commands) {
-            if apply(&mut trial, index, command).await?.is_err() {
-                break;
-            }
-        }
-        let changed = match volume::changes::since(&mut trial, position).await? {
-            Some((changed, _)) => changed,
-            None => volume::volume_ids(&mut trial).await?,
-        };
-        let after = state(&mut trial, &changed).await?;
-        trial.rollback().await?;
-        Ok([state(conn, &changed).await?, after])
-    })
-}
-
-async fn state(conn: &mut SqliteConnection, ids: &BTreeSet<VolumeId>) -> Result<State> {
-    Ok(State {
-        rules: rules(conn).await?,
-        holders: holders(conn, ids).await?,
     })
 }
 

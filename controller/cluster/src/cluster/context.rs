@@ -93,7 +93,7 @@ impl Context {
         let commands: Vec<_> = actions.into_iter().map(command).collect();
         let raft = &self.cluster.raft;
         Ok(raft
-            .rehearse(move |conn, index| protection::rehearse(conn, index, commands))
+            .rehearse(move |conn, index| stor_catalogue::rehearse(conn, index, commands))
             .await?)
     }
 
