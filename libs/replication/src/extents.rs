@@ -43,6 +43,13 @@ pub fn encode(extents: &[Extent]) -> Vec<u8> {
     extents.iter().take(MAX_EXTENTS).flat_map(bytes).collect()
 }
 
+/// Returns the length of the hole with which a response for `length` bytes starts. An invalid response has none.
+pub fn leading_hole(bytes: &[u8], length: u64) -> u64 {
+    let extents = decode(bytes, length).unwrap_or_default();
+    let holes = extents.iter().take_while(|extent| extent.hole);
+    holes.map(|hole| u64::from(hole.length)).sum()
+}
+
 /// Decodes an extent list for a range of `length` bytes. Returns `None` if it does not describe a prefix of
 /// the range.
 pub fn decode(bytes: &[u8], length: u64) -> Option<Vec<Extent>> {

@@ -1,7 +1,8 @@
 //! Confirmation: restores full checking of unconfirmed regions, after a crash of a replica and in a conversion (K7).
 //!
 //! A pass visits the regions that are unconfirmed on any replica. Under a lock that blocks writes, it gets a survey
-//! from every replica, and sends them the checksums that they agree on.
+//! from every replica, and sends them the checksums that they agree on. After a survey that found only a hole, it asks
+//! where that hole ends, and confirms all of it at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::body::{Body, Payload};
 use crate::checksum::survey::Survey;
 use crate::checksum::{Verdict, damaged};
 use crate::digest::MAX_RANGE;
+use crate::extents;
 use crate::ids::{ReplicaId, View};
 use crate::range::{BLOCK, ByteRange, SECTOR};
 use crate::time::Time;
@@ -32,6 +34,8 @@ struct Step {
     /// Set once the lock is granted.
     deadline: Option<Time>,
     surveys: BTreeMap<ReplicaId, Option<Survey>>,
+    /// In a query for holes, the length of the hole with which the range starts in all responses so far.
+    common_hole: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +47,10 @@ pub(super) struct Confirmation {
     backoff: Duration,
     /// The first sector of the latest pass on which the replicas did not agree.
     disputed: Option<u64>,
+    /// The last step has confirmed nothing but a hole.
+    is_in_hole: bool,
+    /// A replica has rejected the confirmation of a hole, as those before release 0.5.0 do.
+    pub(super) must_survey_holes: bool,
     pub(super) due: Option<Time>,
 }
 
@@ -98,12 +106,19 @@ impl<P: Payload> Engine<P> {
             state.disputed = state.disputed.filter(|_| state.cursor.is_some());
             let cursor = *state.cursor.get_or_insert(0);
             let from = cursor - cursor % BLOCK;
-            let range = ByteRange::new(from, (self.row.size - from).min(MAX_RANGE.into()));
+            let asks_for_holes = std::mem::take(&mut state.is_in_hole) && !state.must_survey_holes;
+            let limit = if asks_for_holes {
+                extents::MAX_RANGE
+            } else {
+                MAX_RANGE
+            };
+            let range = ByteRange::new(from, (self.row.size - from).min(limit.into()));
             state.step = Some(Step {
                 range,
                 view: self.row.view,
                 deadline: None,
                 surveys: BTreeMap::new(),
+                common_hole: asks_for_holes.then_some(range.len),
             });
             if mutation!(ConfirmedUnlocked) || self.locks.acquire(Holder::Confirmation, range, false) {
                 self.request_surveys(now, out);
@@ -121,7 +136,8 @@ impl<P: Payload> Engine<P> {
             return;
         };
         step.deadline = Some(now + COMPARISON_TIMEOUT);
-        let message = data_message(Kind::Survey, step.range, false, Body::None);
+        let kind = step.common_hole.map_or(Kind::Survey, |_| Kind::Extents);
+        let message = data_message(kind, step.range, false, Body::None);
         for replica in self
             .in_sync_peers()
             .map(|(replica, _)| replica)
@@ -132,7 +148,13 @@ impl<P: Payload> Engine<P> {
     }
 
     pub(super) fn on_survey(&mut self, replica: ReplicaId, response: &[u8]) {
-        if let Some(step) = &mut self.confirmation.step {
+        let Some(step) = &mut self.confirmation.step else {
+            return;
+        };
+        if let Some(common) = &mut step.common_hole {
+            *common = extents::leading_hole(response, step.range.len).min(*common);
+            step.surveys.insert(replica, None);
+        } else {
             step.surveys.insert(replica, Survey::decode(response, step.range));
         }
     }
@@ -149,12 +171,26 @@ impl<P: Payload> Engine<P> {
             .surveys
             .into_iter()
             .map(|(replica, survey)| Some((replica, survey?)));
-        match surveys.collect::<Option<BTreeMap<_, _>>>().filter(|_| complete) {
-            Some(surveys) => self.confirm(now, step.range.offset, &surveys, out),
-            None => self.confirmation.next_at = now + BACKOFF.0,
+        match (step.common_hole, surveys.collect::<Option<BTreeMap<_, _>>>()) {
+            (Some(hole), _) if complete => {
+                self.confirm_hole(now, ByteRange::new(step.range.offset, hole - hole % BLOCK), out);
+            }
+            (None, Some(surveys)) if complete => self.confirm(now, step.range.offset, &surveys, out),
+            _ => self.confirmation.next_at = now + BACKOFF.0,
         }
         // Each replica gets its entries before any later write.
         self.unlock(now, Holder::Confirmation, out);
+    }
+
+    /// Confirms a range that every replica has reported as a hole, which it does only if its entries are zero (K4).
+    //= docs/dev/replication.md#K7
+    fn confirm_hole(&mut self, now: Time, hole: ByteRange, out: &mut Vec<Command<P>>) {
+        self.confirmation.cursor = Some(hole.end());
+        let members = self.in_sync_peers().map(|(replica, _)| replica);
+        for replica in members.filter(|_| hole.len > 0).collect::<Vec<_>>() {
+            let message = data_message(Kind::Confirm, hole, false, Body::None);
+            self.send(now, replica, message, Purpose::Confirm, out);
+        }
     }
 
     //= docs/dev/replication.md#K7
@@ -185,6 +221,7 @@ impl<P: Payload> Engine<P> {
             end = (end + 1).next_multiple_of(BLOCK);
         }
         self.confirmation.cursor = Some(end.max(next));
+        self.confirmation.is_in_hole = read == 0 && next < end && range.len == u64::from(MAX_RANGE);
         self.confirmation.next_at =
             now + read_delay(read.into(), self.scrubs.rate().max(RATE), self.has_client_io());
         for (replica, survey) in surveys.iter().filter(|_| range.len > 0) {

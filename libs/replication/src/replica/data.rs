@@ -395,6 +395,6 @@ impl<P: Payload> Replica<P> {
     }
 }
 
-fn is_extents_range(range: ByteRange, size: u64) -> bool {
+pub(super) fn is_extents_range(range: ByteRange, size: u64) -> bool {
     range.lies_in(size) && range.len <= u64::from(extents::MAX_RANGE)
 }

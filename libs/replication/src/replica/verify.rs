@@ -2,6 +2,7 @@
 //!
 //! An operation's table pages are read beside its data. The operation stays in flight until it has both.
 
+use super::data::is_extents_range;
 use super::{Command, DiskError, Replica, reply};
 use crate::body::{Body, Payload};
 use crate::checksum::survey::Survey;
@@ -111,7 +112,11 @@ impl<P: Payload> Replica<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let range = header.range();
-        if !range.valid_for(self.superblock.size) || payload.len() as u64 != range.len / SECTOR * 4 {
+        let is_valid = match payload.len() as u64 {
+            0 => is_extents_range(range, self.superblock.size),
+            length => range.valid_for(self.superblock.size) && length == range.len / SECTOR * 4,
+        };
+        if !is_valid {
             return reply(out, conn, &header, Status::Invalid);
         }
         let mut from = Reader(payload);

@@ -171,7 +171,7 @@ codes!(
         /// Like [`Kind::Digest`], but the response carries a [`crate::checksum::survey`] (K7).
         Survey = 17,
         /// Stores table entries (u32 each) for the unconfirmed part of `length` bytes at `offset`. A region is
-        /// confirmed once consecutive requests have covered it (K7).
+        /// confirmed once consecutive requests have covered it (K7). Without a payload, the range is a hole.
         Confirm = 18,
     }
 );

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use stor_replication::digest::Unit;
+use stor_replication::scrub::ScrubEnd;
+use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Rig, block, row};
@@ -57,4 +59,27 @@ fn holes_do_not_count_towards_the_rate_limit() {
         "the scrub has not finished: {:?}",
         rig.engine.scrub()
     );
+}
+
+#[test]
+fn scrub_skips_only_what_is_a_hole_on_every_replica() {
+    const SIZE: u64 = 64 << 30;
+    // The first is in the last block of a query for holes, and the second in no whole block of one.
+    let sectors = [
+        ((1 << 30) + (16 << 20)) / 4096 - 1,
+        (40 << 30) / 4096 + 3,
+        SIZE / 4096 - 1,
+    ];
+    let mut rig = Rig::serving(VolumeRow {
+        size: SIZE,
+        ..row(&[A, B], &[], 1)
+    });
+    for (sector, replica) in sectors.into_iter().zip([A, B, A]) {
+        rig.set_sector(replica, sector, Unit::of(b"data"));
+    }
+    rig.request_scrub(Some(1), 0);
+    rig.scrub(1000);
+    let found: Vec<_> = rig.found.iter().map(|finding| finding.offset / 4096).collect();
+    assert_eq!((found, rig.ended), (sectors.to_vec(), Some(ScrubEnd::Complete)));
+    assert!(rig.digested < 100, "{} requests for digests", rig.digested);
 }

@@ -90,6 +90,35 @@ fn conversion_does_not_certify_replicas_that_differ() {
 }
 
 #[test]
+fn conversion_skips_only_what_is_a_hole_on_every_replica() {
+    let (written, differing) = ((100 << 20) / 4096 + 5, (200 << 20) / 4096 + 7);
+    for (has_old_replicas, surveys) in [(false, 0..16), (true, 32..u64::MAX)] {
+        let mut stack = Stack::with_size(&[A, B], Mode::Off, 512 << 20);
+        stack.has_old_replicas = has_old_replicas;
+        stack.write(written, &[1]);
+        stack.damage(A, differing, 99);
+        for id in [A, B] {
+            stack.node(id).disk.has_exact_holes = true;
+            stack.tell(id, Event::Checksums(true));
+        }
+        stack.run(1500);
+        assert!(surveys.contains(&stack.surveys), "{} surveys", stack.surveys);
+        stack.settle();
+        assert_eq!(stack.engine.disputed_sector(), Some(differing * 4096));
+        assert_eq!(stack.status(B).unconfirmed_bytes, 1 << 20);
+        stack.scrub(Some(B), false);
+        assert_eq!(stack.status(A).mode, Mode::On);
+        // The entries of the data and of the holes are right.
+        stack.damage(A, written, 99);
+        stack.damage(A, written + 9000, 99);
+        assert_eq!(
+            [stack.read(written, 1), stack.read(written + 9000, 1)],
+            [Ok(vec![1]), Ok(vec![0])]
+        );
+    }
+}
+
+#[test]
 fn conversion_reads_32_mib_per_second() {
     let mut stack = Stack::new(&[A, B], Mode::Off);
     for mebibyte in 0..8 {

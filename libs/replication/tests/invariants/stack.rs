@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use stor_replication::body::Body;
 use stor_replication::checksum::Mode;
 use stor_replication::engine::{self, Engine, IoError, LinkId, Request, Start};
 use stor_replication::ids::{ConnId, Epoch, IoId, ReplicaId, ScrubRun};
@@ -41,16 +42,24 @@ pub(crate) struct Stack {
     queue: VecDeque<Queued>,
     result: Option<Result<Option<Data>, IoError>>,
     next_id: u64,
+    /// The number of surveys that the engine has asked for.
+    pub(crate) surveys: u64,
+    /// The replicas reject the confirmation of a hole, as those of release 0.4.0 do.
+    pub(crate) has_old_replicas: bool,
 }
 
 impl Stack {
     /// Starts a volume whose reads go to A.
     pub(crate) fn new(members: &[ReplicaId], checksums: Mode) -> Self {
+        Self::with_size(members, checksums, SIZE)
+    }
+
+    pub(crate) fn with_size(members: &[ReplicaId], checksums: Mode, size: u64) -> Self {
         let node = |id: &ReplicaId| {
-            let mut disk = Disk::new(VOLUME, *id, SIZE, 0);
+            let mut disk = Disk::new(VOLUME, *id, size, 0);
             let superblock = Superblock {
                 checksums,
-                ..Superblock::fresh(SIZE, LINEAGE, cache(1), Some(*id))
+                ..Superblock::fresh(size, LINEAGE, cache(1), Some(*id))
             };
             disk.put_page(
                 0,
@@ -67,7 +76,10 @@ impl Stack {
                 },
             )
         };
-        let row = row(members, &[], 1);
+        let row = VolumeRow {
+            size,
+            ..row(members, &[], 1)
+        };
         let mut stack = Self {
             engine: engine(at(0), &row),
             row,
@@ -76,6 +88,8 @@ impl Stack {
             queue: VecDeque::new(),
             result: None,
             next_id: 0,
+            surveys: 0,
+            has_old_replicas: false,
         };
         for id in members {
             stack.restart(*id);
@@ -236,8 +250,13 @@ impl Stack {
                     replica,
                     link,
                     header,
-                    body,
+                    mut body,
                 } => {
+                    self.surveys += u64::from(header.kind == Kind::Survey);
+                    if self.has_old_replicas && header.kind == Kind::Confirm && body.bytes().is_empty() {
+                        // This length is invalid for every replica.
+                        body = Body::Bytes(vec![0]);
+                    }
                     let (conn, authorised) = (ConnId(link.0), authorised(VOLUME, header.view.epoch));
                     let event = match header.kind {
                         Kind::Open => Event::Open {

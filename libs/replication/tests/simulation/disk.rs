@@ -66,6 +66,8 @@ pub(crate) struct Disk {
     /// What the disk returns for a block instead of its content, until the block is written.
     pub(crate) damage: BTreeMap<u64, u64>,
     pub(crate) full: bool,
+    /// Every block of zeroes is a hole, and no answer ends early without a reason.
+    pub(crate) has_exact_holes: bool,
     pub(crate) full_for_pages: bool,
     /// The time since which writes and flushes fail.
     pub(crate) failed_since: Option<u64>,
@@ -94,6 +96,7 @@ impl Disk {
             bad: BTreeSet::new(),
             damage: BTreeMap::new(),
             full: false,
+            has_exact_holes: false,
             full_for_pages: false,
             failed_since: None,
             hangs_until: 0,
@@ -210,7 +213,7 @@ impl Disk {
     /// Returns the extents of a range as a file system would. A block of zeroes is reported as a hole or, at
     /// random, as allocated. The list may cover only a prefix of the range.
     pub(crate) fn extents(&self, rng: &mut Rng, range: ByteRange) -> Vec<Extent> {
-        let allocated = rng.below(30);
+        let allocated = if self.has_exact_holes { 0 } else { rng.below(30) };
         let mut extents: Vec<Extent> = Vec::new();
         for block in range.units(BLOCK) {
             let hole = self.read(block) == 0 && !rng.chance(allocated);
@@ -222,7 +225,7 @@ impl Disk {
                 }),
             }
         }
-        if rng.chance(10) {
+        if !self.has_exact_holes && rng.chance(10) {
             extents.truncate(rng.index(extents.len() + 1));
         }
         extents
@@ -234,7 +237,7 @@ impl Disk {
         let mut digests = Digests::default();
         for at in (range.offset..range.end()).step_by(usize::try_from(unit).unwrap()) {
             let of = ByteRange::new(at, unit.min(range.end() - at));
-            let early = range.len > unit * 16 && rng.chance(2);
+            let early = !self.has_exact_holes && range.len > unit * 16 && rng.chance(2);
             if !digests.units.is_empty() && (u64::from(digests.read) >= digest::MAX_READ || early) {
                 break;
             }
@@ -246,7 +249,7 @@ impl Disk {
             let contents = blocks().map(|block| self.read(block));
             let bytes: Vec<u8> = contents.flat_map(u64::to_le_bytes).collect();
             let unit = Unit::of(&bytes);
-            if unit != Unit::Zeroes || rng.chance(50) {
+            if unit != Unit::Zeroes || !self.has_exact_holes && rng.chance(50) {
                 digests.read += u32::try_from(of.len).unwrap();
             }
             digests.units.push(unit);

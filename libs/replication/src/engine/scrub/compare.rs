@@ -12,6 +12,7 @@ use crate::engine::io::locks::Holder;
 use crate::engine::message::Purpose;
 use crate::engine::scrub::majority;
 use crate::engine::{Command, Engine};
+use crate::extents;
 use crate::ids::ReplicaId;
 use crate::range::{BLOCK, ByteRange};
 use crate::scrub::Finding;
@@ -30,9 +31,10 @@ impl<P: Payload> Engine<P> {
         }
         comparison.sent_at = Some(now);
         let range = comparison.range;
+        let kind = comparison.common_hole.map_or(Kind::Digest, |_| Kind::Extents);
         let members: Vec<ReplicaId> = self.in_sync_peers().map(|(replica, _)| replica).collect();
         for replica in members {
-            let message = data_message(Kind::Digest, range, false, Body::None);
+            let message = data_message(kind, range, false, Body::None);
             self.send(now, replica, message, Purpose::Digest(number), out);
         }
     }
@@ -44,10 +46,15 @@ impl<P: Payload> Engine<P> {
             return;
         };
         //= docs/dev/replication.md#C1
-        if comparison.number == number || mutation!(ScrubStaleReply) {
-            comparison
-                .responses
-                .insert(replica, digest::decode(response, comparison.range));
+        if comparison.number != number && !mutation!(ScrubStaleReply) {
+            return;
+        }
+        if let Some(common) = &mut comparison.common_hole {
+            *common = extents::leading_hole(response, comparison.range.len).min(*common);
+            comparison.responses.insert(replica, None);
+        } else {
+            let digests = digest::decode(response, comparison.range);
+            comparison.responses.insert(replica, digests);
         }
     }
 
@@ -101,6 +108,16 @@ impl<P: Payload> Engine<P> {
             return;
         };
         let (range, number) = (comparison.range, comparison.number);
+        if let Some(hole) = comparison.common_hole {
+            run.stage = Stage::Idle;
+            run.cursor += if hole == range.len {
+                hole
+            } else {
+                hole - hole % BLOCK
+            };
+            run.is_in_hole = hole == range.len;
+            return self.release_comparison(now, number, out);
+        }
         let all: Option<BTreeMap<ReplicaId, Digests>> = std::mem::take(&mut comparison.responses)
             .into_iter()
             .map(|(replica, digests)| Some((replica, digests?)))
@@ -140,6 +157,7 @@ impl<P: Payload> Engine<P> {
             run.next = compare(range, &by_replica, &mut run.suspects).min(self.row.size);
             if run.suspects.is_empty() {
                 run.cursor = run.next;
+                run.is_in_hole = read == 0 && run.next - range.offset == u64::from(digest::MAX_RANGE);
             }
         }
         self.release_comparison(now, number, out);

@@ -29,6 +29,7 @@ use super::resync::copy::Reason;
 use super::{Command, Engine, Phase};
 use crate::body::Payload;
 use crate::digest::{self, Digests};
+use crate::extents;
 use crate::ids::{ReplicaId, ScrubRun, View};
 use crate::range::{BLOCK, ByteRange, SECTOR};
 use crate::scrub::{Finding, ScrubEnd, ScrubReport, ScrubTask};
@@ -71,6 +72,8 @@ struct Comparison {
     /// The time at which the lock was granted and the requests were sent.
     sent_at: Option<Time>,
     responses: BTreeMap<ReplicaId, Option<Digests>>,
+    /// In a query for holes, the length of the hole with which the range starts in all responses so far.
+    common_hole: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -124,6 +127,8 @@ struct Run {
     /// Blocks whose digests differ. The cursor moves to `next` once all of them are processed.
     suspects: VecDeque<ByteRange>,
     next: u64,
+    /// The last range was a hole on every replica, so the next one is a query for the end of that hole.
+    is_in_hole: bool,
     current_block: Option<MismatchedBlock>,
     /// Extents of the current block that were already processed, repaired or not. They are not reported
     /// again.
@@ -186,6 +191,7 @@ impl Run {
             cursor: task.from - task.from % BLOCK,
             suspects: VecDeque::new(),
             next: task.from,
+            is_in_hole: false,
             current_block: None,
             processed: Vec::new(),
             majorities: majority::Majorities::new(),
@@ -441,7 +447,13 @@ impl<P: Payload> Engine<P> {
                 .push_back(ByteRange::new(run.cursor, size - run.cursor));
             run.next = size;
         }
-        let extent = ByteRange::new(run.cursor, (size - run.cursor).min(u64::from(digest::MAX_RANGE)));
+        let asks_for_holes = std::mem::take(&mut run.is_in_hole) && run.suspects.is_empty();
+        let limit = if asks_for_holes {
+            extents::MAX_RANGE
+        } else {
+            digest::MAX_RANGE
+        };
+        let extent = ByteRange::new(run.cursor, (size - run.cursor).min(limit.into()));
         let range = run.suspects.front().copied().unwrap_or(extent);
         self.scrubs.comparisons += 1;
         let number = self.scrubs.comparisons;
@@ -451,6 +463,7 @@ impl<P: Payload> Engine<P> {
             view: self.row.view,
             sent_at: None,
             responses: BTreeMap::new(),
+            common_hole: asks_for_holes.then_some(range.len),
         }));
         //= docs/dev/replication.md#C1
         if mutation!(ScrubUnlocked) || self.locks.acquire(Holder::Scrub(number), range, false) {

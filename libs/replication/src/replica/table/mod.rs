@@ -180,7 +180,8 @@ impl Table {
         maps.set_unconfirmed(regions, true);
     }
 
-    /// Stores the `entries` for the unconfirmed part of `range`. The replica has `size` bytes.
+    /// Stores the `entries` for the unconfirmed part of `range`, or zeroes if there are none. The replica has `size`
+    /// bytes.
     //= docs/dev/replication.md#K7
     pub(super) fn confirm(
         &mut self,
@@ -198,11 +199,12 @@ impl Table {
                 continue;
             }
             let skipped = usize::try_from((part.start - range.offset) / SECTOR).unwrap_or(usize::MAX);
-            self.update(
-                now,
-                ByteRange::new(part.start, part.end - part.start),
-                entries.iter().skip(skipped).copied(),
-            );
+            let part_range = ByteRange::new(part.start, part.end - part.start);
+            let is_blank = |index| self.cache.get(index).is_none();
+            if !entries.is_empty() || !part_range.units(PAGE_SPAN).all(is_blank) {
+                let entries = entries.iter().skip(skipped).copied();
+                self.update(now, part_range, entries.chain(std::iter::repeat(0)));
+            }
             if self.confirmed_run.start <= region * REGION && part.end >= size.min((region + 1) * REGION) {
                 self.confirmed.insert(region);
                 self.confirm_at.get_or_insert(now + CONFIRM_DELAY);

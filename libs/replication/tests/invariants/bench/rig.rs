@@ -80,7 +80,7 @@ impl Rig {
                     stored: view(2, 0),
                     in_sync: true,
                     lineage: LINEAGE,
-                    size: SIZE,
+                    size: row.size.max(SIZE),
                     dirty: 0,
                     maps: Vec::new(),
                 };
@@ -213,10 +213,7 @@ impl Rig {
                 }
                 Body::Bytes(bytes)
             }
-            Kind::Extents => Body::Bytes(extents::encode(&[Extent {
-                length: sent.header.length,
-                hole: true,
-            }])),
+            Kind::Extents => Body::Bytes(extents::encode(&[self.first_extent(sent)])),
             Kind::Digest => Body::Bytes(digest::encode(&self.digests(sent))),
             Kind::Read => Body::Data(100 + u64::from(sent.replica.0)),
             _ => Body::None,
@@ -228,6 +225,25 @@ impl Rig {
     /// Sets the digest of one sector of a replica.
     pub(crate) fn set_sector(&mut self, replica: ReplicaId, sector: u64, unit: Unit) {
         self.units.insert((replica, sector), unit);
+    }
+
+    /// A range is a hole up to the first sector with other content than zeroes.
+    fn first_extent(&self, sent: &Sent) -> Extent {
+        let range = sent.header.range();
+        let sectors = range.units(4096);
+        let mut set = self
+            .units
+            .range((sent.replica, sectors.start)..(sent.replica, sectors.end));
+        let end = set
+            .find(|(_, unit)| **unit != Unit::Zeroes)
+            .map_or(range.end(), |((_, sector), _)| sector * 4096);
+        match end - range.offset {
+            0 => Extent::data(range.len),
+            length => Extent {
+                hole: true,
+                ..Extent::data(length)
+            },
+        }
     }
 
     fn digests(&mut self, sent: &Sent) -> Digests {
