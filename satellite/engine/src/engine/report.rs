@@ -1,6 +1,6 @@
 //! The status report that an engine sends to its agent.
 
-use stor_replication::engine::{ReplicaFault, State};
+use stor_replication::engine::{FailReason, ReplicaFault, State};
 use stor_replication::time::Time;
 use stor_satellite_control::engine_control::{
     Counters, Fault, Features, HEARTBEAT, Progress, Report, Scrub, State as ReportedState,
@@ -17,7 +17,8 @@ impl EventLoop {
         let fenced = matches!(self.engine, Role::Primary(_))
             && matches!(
                 self.engine.state(now),
-                State::Serving | State::Suspended(_) | State::Stopping
+                // An engine notices lost writes only after it has fenced the replicas.
+                State::Serving | State::Suspended(_) | State::Stopping | State::Failed(FailReason::CacheLost)
             );
         if fenced
             && !self
