@@ -170,6 +170,20 @@ impl Satellite {
         }
     }
 
+    /// Lets the satellite replace the volume's device if it has failed. Kubernetes does not detach a volume between two
+    /// pods on one node, so nothing else would.
+    pub(super) async fn renew_failed_device(&self, volume: &str) -> Result<(), Status> {
+        if self.condition(volume).await?.is_none_or(|reply| reply.serves) {
+            return Ok(());
+        }
+        let volume = volume.to_owned();
+        match self.check_response(self.client.clone().renew(local::RenewRequest { volume }).await) {
+            // A satellite before release 0.5.0.
+            Err(unknown) if unknown.code() == Code::Unimplemented => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
     /// Whether the volume has never been used and may therefore be formatted.
     pub(super) async fn is_blank(&self, volume: &str) -> Result<bool, Status> {
         let volume = volume.to_owned();

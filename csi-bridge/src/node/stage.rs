@@ -64,6 +64,7 @@ impl Node {
         operation: &Arc<Staging>,
         until: Instant,
     ) -> Result<(), Status> {
+        self.satellite.renew_failed_device(volume).await?;
         let Some(mount) = access.mount else {
             return self
                 .satellite
@@ -411,6 +412,13 @@ mod tests {
             _: Request<local::UnlockRequest>,
         ) -> Result<Response<local::UnlockReply>, Status> {
             Ok(Response::new(local::UnlockReply::default()))
+        }
+
+        async fn renew(
+            &self,
+            _: Request<local::RenewRequest>,
+        ) -> Result<Response<local::RenewReply>, Status> {
+            Ok(Response::new(local::RenewReply::default()))
         }
     }
 

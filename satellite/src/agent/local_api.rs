@@ -17,7 +17,7 @@ use stor_proto::local::local_server::{Local, LocalServer};
 use stor_proto::satellite::{EngineState, EngineStatus};
 use stor_replication::ids::{Epoch, VolumeId};
 use tokio::net::UnixListener;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
@@ -31,7 +31,7 @@ use crate::desired::{Desired, DesiredEngine};
 /// Timeout of a catalogue request. The client retries after a timeout.
 const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of concurrent calls per connection.
-const MAX_CONCURRENT_CALLS: usize = 32;
+pub(super) const MAX_CONCURRENT_CALLS: usize = 32;
 
 /// A volume that the desired state attaches on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,6 +70,7 @@ pub(super) struct LocalApi {
     pub(super) devices: Arc<KernelDevices>,
     pub(super) keys: Arc<Keys>,
     pub(super) asker: CatalogueClient,
+    pub(super) renewals: broadcast::Sender<VolumeId>,
 }
 
 impl LocalApi {
@@ -190,6 +191,15 @@ impl Local for LocalApi {
             )));
         }
         Ok(Response::new(proto::UseReply {}))
+    }
+
+    async fn renew(
+        &self,
+        request: Request<proto::RenewRequest>,
+    ) -> Result<Response<proto::RenewReply>, Status> {
+        // The send fails only if no volume has a task.
+        _ = self.renewals.send(self.find(&request.get_ref().volume)?.volume);
+        Ok(Response::new(proto::RenewReply {}))
     }
 
     async fn unlock(

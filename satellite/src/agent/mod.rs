@@ -232,7 +232,9 @@ pub async fn run(
     let keys = Keys::new(options.key_dir.clone().unwrap_or_else(|| paths.keys()));
     let (attached, attached_receiver) = watch::channel(Vec::new());
     let (status_sender, status) = watch::channel(None);
+    let renewals = tokio::sync::broadcast::Sender::new(local_api::MAX_CONCURRENT_CALLS);
     let api = LocalApi {
+        renewals: renewals.clone(),
         node: options.node.clone(),
         attached: attached_receiver,
         status: status.clone(),
@@ -249,6 +251,7 @@ pub async fn run(
     let freezes = Freezes::recover(freezer, store.desired());
     let context = Context {
         handovers: Arc::default(),
+        renewals,
         device_use: Arc::default(),
         max_poll: options.max_poll,
         node: options.node.clone(),

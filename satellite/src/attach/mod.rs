@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use stor_proto::satellite as proto;
 use stor_replication::ids::VolumeId;
-use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock, watch};
+use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock, broadcast, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -83,6 +83,8 @@ pub struct Context {
     pub changed: Arc<Notify>,
     /// Held for reading while a volume passes from one engine to the next, and for writing by the shutdown.
     pub handovers: Arc<RwLock<()>>,
+    /// The volumes whose failed devices a new user wants replaced.
+    pub renewals: broadcast::Sender<VolumeId>,
 }
 
 /// The desired state of one volume on this node.

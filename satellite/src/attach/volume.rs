@@ -108,6 +108,8 @@ enum Event {
     DesiredChanged,
     HaltChanged,
     ResyncNow,
+    /// A volume has a new user.
+    Renew(VolumeId),
     Link(LinkEvent),
     Exited {
         process: ProcessId,
@@ -210,6 +212,7 @@ pub(super) struct VolumeTask {
     /// See [`next_step::Facts::ublk_prepared`].
     free: bool,
     dead_links: Option<broadcast::Receiver<u32>>,
+    renewals: broadcast::Receiver<VolumeId>,
     /// A connection was lost while the device was being connected.
     relink: bool,
     device_error: String,
@@ -257,6 +260,7 @@ impl VolumeTask {
         Self {
             target: target::load(&context, volume),
             file_server_deadline: None,
+            renewals: context.renewals.subscribe(),
             context,
             volume,
             desired,
@@ -369,6 +373,8 @@ impl VolumeTask {
             changed = self.desired.changed() => if changed.is_ok() { Event::DesiredChanged } else { Event::AgentShutdown },
             changed = self.halt.changed() => if changed.is_ok() { Event::HaltChanged } else { Event::AgentShutdown },
             () = self.resync_now.notified() => Event::ResyncNow,
+            // After a lost message, the user asks again.
+            volume = self.renewals.recv() => volume.map_or(Event::Timer, Event::Renew),
             Some(event) = self.link_events.1.recv() => Event::Link(event),
             Some((process, status)) = self.exits.1.recv() => Event::Exited { process, status },
             Some(answered) = self.requests.join_next() => match answered {
@@ -421,6 +427,7 @@ impl VolumeTask {
                     self.send(&engine_control::ToEngine::ResyncNow);
                 }
             }
+            Event::Renew(volume) => self.renew(volume),
             Event::Dial => self.dial(),
         }
         self.process_exit_if_drained();

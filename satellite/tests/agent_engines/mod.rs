@@ -501,6 +501,7 @@ fn agent(
     let catalogue_task = tokio::spawn(Arc::clone(catalogue).serve(name.to_owned(), requests));
     let context = Context {
         handovers: Arc::default(),
+        renewals: broadcast::Sender::new(1),
         device_use: Arc::default(),
         max_poll: Duration::ZERO,
         node: NODE.to_owned(),

@@ -10,6 +10,7 @@ use stor_api::objects::SnapshotFreeze;
 use stor_proto::csi;
 use stor_proto::csi::volume_capability::access_mode::Mode;
 use stor_tests::clients::run_ok;
+use stor_tests::cluster::STORAGE;
 use stor_tests::kubernetes::{Access, Kubernetes, Pod, Settings};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
@@ -86,6 +87,45 @@ fn next_pod_after_a_fence_needs_no_staging() -> anyhow::Result<()> {
         })?;
         ensure!(fs::read_to_string(new.path.join("data"))? == "synced");
         new.stop()
+    })
+}
+
+#[test]
+fn next_pod_works_after_the_storage_has_lost_its_power() -> anyhow::Result<()> {
+    with_mounts("failed devices", |cluster| {
+        let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
+        let claim = kubernetes.claim("db", SIZE, Access::files("ext4"))?;
+        for (boot, stages_again) in [("second", false), ("third", true)] {
+            let old = claim.pod(0, "old")?;
+            fs::write(old.path.join("data"), boot)?;
+            sync(&old)?;
+            let unflushed = format!("of={}", old.path.join("unflushed").display());
+            run_ok(
+                "dd",
+                &["if=/dev/urandom", &unflushed, "bs=4k", "count=1", "oflag=direct"],
+            )?;
+            cluster.kill(&STORAGE)?;
+            STORAGE
+                .iter()
+                .try_for_each(|node| cluster.start_without_cache(node, boot))?;
+            cluster.wait_check("VOLUME_FAILED")?;
+            ensure!(sync(&old).is_err(), "the pod got no error for its lost write");
+            old.unpublish()?;
+            if stages_again {
+                old.unstage()?;
+            }
+            let new = claim.pending_pod(0, "new")?;
+            wait::that(wait::LONG, "the volume is published", || {
+                let staged = if stages_again { new.stage() } else { Ok(()) };
+                Ok(staged
+                    .and_then(|()| new.publish())
+                    .map_err(|error| error.to_string()))
+            })?;
+            ensure!(fs::read_to_string(new.path.join("data"))? == boot);
+            new.stop()?;
+            cluster.wait_healthy()?;
+        }
+        Ok(())
     })
 }
 

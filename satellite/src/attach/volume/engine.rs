@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_name::TransportKind;
-use stor_replication::ids::Epoch;
+use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_control::engine_control::{self, FromEngine, Report, State, ToEngine, Transport};
 use tokio::process::Child;
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use crate::attach::build_id;
 use crate::attach::builds::Build;
 use crate::attach::engine_link::{Link, LinkEvent, LinkEventKind};
 use crate::attach::next_step::Goal;
+use crate::desired::DesiredEngine;
 
 /// Initial and maximum backoff after an engine failure.
 const ENGINE_BACK_OFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -367,6 +368,24 @@ impl VolumeTask {
             running.stopping = Some(now);
         }
         self.send(&ToEngine::Stop);
+    }
+
+    /// Gives up the device of a failed engine. Its users keep their errors, and the next engine starts once they are
+    /// gone. Those of other nodes would stay, so a shared volume must be detached everywhere.
+    pub(super) fn renew(&mut self, volume: VolumeId) {
+        let is_alone = |engine: &DesiredEngine| !engine.forwards && engine.secondaries.is_empty();
+        if volume == self.volume
+            && self.engine_state() == Some(State::Failed)
+            && self.engine.as_ref().is_some_and(is_alone)
+            && self
+                .running
+                .as_ref()
+                .is_some_and(|running| running.stopping.is_none())
+        {
+            tracing::warn!(%volume, "replacing the failed device for a new user");
+            self.set_fenced(true);
+            self.stop_engine(Instant::now());
+        }
     }
 
     pub(super) fn kill(&mut self, now: Instant, reason: &str) {
