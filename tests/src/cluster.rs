@@ -162,7 +162,11 @@ pub fn with_machines_and_disks(
     disk_bytes: u64,
     test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    run_test(Cluster::start_on_machines(disk_bytes)?, test)
+    let prepare = |dir: &Path| machines::create_disks(dir, disk_bytes);
+    run_test(
+        Cluster::start_on_machines(Setup::THREE_CONTROLLERS, prepare)?,
+        test,
+    )
 }
 
 fn run_test(

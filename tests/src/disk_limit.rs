@@ -3,24 +3,29 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context as _;
 use rustix::fs::{major, minor};
-use stor_tests::cluster::Cluster;
-use stor_tests::leftovers;
+
+use crate::cluster::Cluster;
+use crate::leftovers;
 
 const VERSION_1: &str = "/sys/fs/cgroup/blkio";
 const VERSION_2: &str = "/sys/fs/cgroup";
 const PREFIX: &str = "stor-test-";
 
+static GROUP_COUNT: AtomicU32 = AtomicU32::new(0);
+
 /// A control group that holds storage nodes. Dropping it lifts the limit.
-pub(super) struct DiskLimit {
+#[derive(Debug)]
+pub struct DiskLimit {
     group: PathBuf,
 }
 
 impl DiskLimit {
     /// Returns the prerequisite that this machine lacks, if any.
-    pub(super) fn missing() -> Option<String> {
+    pub fn missing() -> Option<String> {
         let error = Self::create().err()?;
         Some(format!("a writable control group for block I/O: {error:#}"))
     }
@@ -33,7 +38,8 @@ impl DiskLimit {
                 group: Path::new(parent).join(name),
             });
         }
-        let group = Path::new(parent).join(format!("{PREFIX}{}", std::process::id()));
+        let number = GROUP_COUNT.fetch_add(1, Ordering::SeqCst);
+        let group = Path::new(parent).join(format!("{PREFIX}{}-{number}", std::process::id()));
         fs::create_dir(&group).with_context(|| format!("cannot create {}", group.display()))?;
         let limit = Self { group };
         if !is_version_1 {
@@ -43,7 +49,7 @@ impl DiskLimit {
     }
 
     /// Allows each of `nodes` `iops` reads and as many writes per second on the disk of its pool.
-    pub(super) fn apply(cluster: &Cluster, nodes: &[&str], iops: u32) -> anyhow::Result<Self> {
+    pub fn apply(cluster: &Cluster, nodes: &[&str], iops: u32) -> anyhow::Result<Self> {
         let limit = Self::create()?;
         let write = |file: &str, text: String| {
             fs::write(limit.group.join(file), &text).with_context(|| format!("cannot write {text} to {file}"))

@@ -5,6 +5,7 @@
 pub mod block;
 pub mod cluster;
 pub mod database;
+pub mod disk_limit;
 pub mod files;
 pub mod filesystem;
 pub mod history;

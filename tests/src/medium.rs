@@ -1,10 +1,14 @@
 //! Uniform I/O access to a volume, either through NBD on a unix socket or through its block device.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Seek as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
+use stor_api::objects::Attachment;
+
+use crate::clients::run_ok;
 use crate::nbd::{Disconnector, Failure, Nbd};
 
 /// The endpoint through which a test accesses a volume.
@@ -22,6 +26,21 @@ pub enum Medium {
 }
 
 impl Medium {
+    /// The device of an attachment, or else its socket.
+    pub fn of(attachment: &Attachment) -> Option<Self> {
+        if !attachment.device.is_empty() {
+            return Some(Self::Device(PathBuf::from(&attachment.device)));
+        }
+        let (export, path) = attachment
+            .nbd_uri
+            .strip_prefix("nbd+unix:///")?
+            .split_once("?socket=")?;
+        Some(Self::Socket {
+            path: path.into(),
+            export: export.to_owned(),
+        })
+    }
+
     /// Opens a new handle.
     pub fn open(&self) -> io::Result<VolumeHandle> {
         match self {
@@ -71,11 +90,26 @@ impl VolumeHandle {
         }
     }
 
-    /// Zeroes a range, with a discard if `trim` is set. Supported only over NBD.
+    /// The size in bytes, which for a socket is that of the time of the connection.
+    pub fn size(&mut self) -> Result<u64, Failure> {
+        match self {
+            Self::Socket(nbd) => Ok(nbd.size()),
+            Self::Device(file, _) => file.seek(io::SeekFrom::End(0)).map_err(Failure::Rejected),
+        }
+    }
+
+    /// Zeroes a range, with a discard if `trim` is set.
     pub fn zero(&mut self, offset: u64, length: usize, trim: bool) -> Result<(), Failure> {
         match self {
             Self::Socket(nbd) => nbd.zero(offset, length, trim),
-            Self::Device(..) => Err(Failure::Rejected(io::ErrorKind::Unsupported.into())),
+            Self::Device(file, _) => {
+                let device = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+                let (offset, length) = (format!("--offset={offset}"), format!("--length={length}"));
+                let mode = if trim { "--force" } else { "-fz" };
+                let done = run_ok("blkdiscard", &[mode, &offset, &length, &device]);
+                done.map(drop)
+                    .map_err(|error| Failure::Rejected(io::Error::other(error)))
+            }
         }
     }
 

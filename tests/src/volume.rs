@@ -236,18 +236,7 @@ impl<'a> Volume<'a> {
 
     /// The device or socket through which clients access an attachment.
     pub fn medium(&self, attachment: &Attachment) -> anyhow::Result<Medium> {
-        if !attachment.device.is_empty() {
-            return Ok(Medium::Device(PathBuf::from(&attachment.device)));
-        }
-        let prefix = format!("nbd+unix:///{}?socket=", self.name);
-        let path = attachment
-            .nbd_uri
-            .strip_prefix(&prefix)
-            .with_context(|| format!("nbd_uri has an unexpected format: {attachment:?}"))?;
-        Ok(Medium::Socket {
-            path: path.into(),
-            export: self.name.to_owned(),
-        })
+        Medium::of(attachment).with_context(|| format!("there is no device and no socket: {attachment:?}"))
     }
 
     /// The volume's attachment on `node`.

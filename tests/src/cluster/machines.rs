@@ -12,7 +12,9 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
 use stor_api::objects::{ControllerRole, MemberRole, NodeKind, NodeSpec, NodeState, PoolSpec, PoolState};
 
-use super::{CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, api, install_binaries, runtime};
+use super::{
+    CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, TIMEOUTS_VAR, api, install_binaries, runtime,
+};
 use crate::network::{API_PORT, DATA_PORT, Network, PEER_PORT};
 use crate::ports::Ports;
 use crate::{leftovers, process, wait};
@@ -34,30 +36,53 @@ pub fn machine_of(daemon: &str) -> String {
     }
 }
 
+/// Gives each storage node of the cluster in `dir` a disk of `bytes` with ext4.
+pub(super) fn create_disks(dir: &Path, bytes: u64) -> anyhow::Result<()> {
+    for node in STORAGE {
+        let (image, mount_point) = (
+            dir.with_file_name(format!("{node}.img")),
+            dir.join(node).join("pool"),
+        );
+        fs::create_dir_all(&mount_point)?;
+        let (image, mount_point) = (image.display().to_string(), mount_point.display().to_string());
+        tool("truncate", &["-s", &bytes.to_string(), &image])?;
+        tool("mkfs.ext4", &["-q", "-m", "0", &image])?;
+        tool("mount", &["-o", "loop", &image, &mount_point])?;
+    }
+    Ok(())
+}
+
 impl Cluster {
-    /// Starts a cluster on simulated machines and waits until it is healthy.
-    pub fn start_on_machines(disk_bytes: u64) -> anyhow::Result<Self> {
+    /// Starts a cluster on simulated machines and waits until it is healthy. `prepare` gets its directory, and mounts
+    /// the disks of the storage nodes. It has three controllers, whatever the setup says.
+    pub fn start_on_machines(
+        setup: Setup,
+        prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
         leftovers::sweep();
         let ports = Ports::reserve()?;
         let network = Network::create(Some(ports.block()), &["n1", "n2", "n3", CLIENT, SECOND_CLIENT])?;
         let root = leftovers::new_root()?;
-        let prepared = Self::prepare(root.clone(), ports, network);
+        let prepared = Self::prepare(root.clone(), setup, ports, network);
         // From here on, dropping the cluster cleans up.
         let cluster = prepared.inspect_err(|_| leftovers::remove(&root))?;
-        if let Err(error) = cluster.set_up(disk_bytes) {
+        if let Err(error) = prepare(&cluster.dir()).and_then(|()| cluster.set_up()) {
             cluster.keep_logs();
             return Err(error);
         }
         Ok(cluster)
     }
 
-    fn prepare(root: PathBuf, ports: Ports, network: Network) -> anyhow::Result<Self> {
+    fn prepare(root: PathBuf, setup: Setup, ports: Ports, network: Network) -> anyhow::Result<Self> {
         let dir = install_binaries(&root)?;
         for part in ["run", "log"] {
             fs::create_dir(dir.join(part))?;
         }
         let cluster = Self {
-            setup: Setup::THREE_CONTROLLERS,
+            setup: Setup {
+                controllers: &CONTROLLERS,
+                ..setup
+            },
             client: api(&dir, &CONTROLLERS)?,
             runtime: runtime()?,
             root,
@@ -146,7 +171,7 @@ impl Cluster {
         self.set_wall_clock(name, 0)
     }
 
-    fn set_up(&self, disk_bytes: u64) -> anyhow::Result<()> {
+    fn set_up(&self) -> anyhow::Result<()> {
         let mut seed = None;
         for name in CONTROLLERS {
             let address = self.address(name)?;
@@ -174,7 +199,7 @@ impl Cluster {
             seed.get_or_insert(format!("https://{peer}"));
         }
         for name in STORAGE.into_iter().chain([CLIENT, SECOND_CLIENT]) {
-            self.add_node(name, disk_bytes)?;
+            self.add_node(name)?;
         }
         self.wait_healthy()
     }
@@ -196,15 +221,11 @@ impl Cluster {
         self.write_token(MemberRole::Node, name).map(drop)
     }
 
-    fn add_node(&self, name: &str, disk_bytes: u64) -> anyhow::Result<()> {
-        let storage = STORAGE.contains(&name);
+    fn add_node(&self, name: &str) -> anyhow::Result<()> {
         self.register_node(name)?;
-        if storage {
-            self.create_disk(name, disk_bytes)?;
-        }
         self.start_again(&[name])?;
         self.wait_node(name, NodeState::Online)?;
-        if !storage {
+        if !STORAGE.contains(&name) {
             return Ok(());
         }
         let spec = PoolSpec {
@@ -227,15 +248,6 @@ impl Cluster {
     /// Returns the mount point of a storage node's disk.
     pub fn disk(&self, node: &str) -> PathBuf {
         self.dir().join(node).join("pool")
-    }
-
-    fn create_disk(&self, node: &str, bytes: u64) -> anyhow::Result<()> {
-        let (image, mount_point) = (self.root.join(format!("{node}.img")), self.disk(node));
-        fs::create_dir_all(&mount_point)?;
-        let (image, mount_point) = (image.display().to_string(), mount_point.display().to_string());
-        tool("truncate", &["-s", &bytes.to_string(), &image])?;
-        tool("mkfs.ext4", &["-q", "-m", "0", &image])?;
-        tool("mount", &["-o", "loop", &image, &mount_point])
     }
 
     /// Fills a storage node's disk completely.
@@ -318,6 +330,7 @@ impl Cluster {
         let script = self.dir().join("run").join(format!("{name}.start"));
         let mut command = Command::new(&script);
         command.args(args).stdin(Stdio::null());
+        command.envs(self.setup.timeouts.map(|timeouts| (TIMEOUTS_VAR, timeouts)));
         if let Some(seconds) = shift {
             command.env("STOR_TESTS_SHIFT", seconds.to_string());
         }

@@ -12,7 +12,7 @@ use crate::cluster::BINARIES_VAR;
 use crate::wait::IN_VM_VAR;
 use crate::{leftovers, skip};
 
-/// The module of the test binary that contains all tests that run in virtual machines.
+/// The module of the test binary that contains the tests of [`inside`].
 const SUITE: &str = "kernel";
 /// Environment variable with the factor by which controllers stretch their heartbeat and election times.
 const SLOWNESS: &str = "STOR_TEST_SLOWNESS";
@@ -62,42 +62,53 @@ pub fn inside_with_shares(
         skip::skipped(test, &missing);
         return Ok(());
     }
-    let root = leftovers::new_root()?;
-    let result = run_in_vm(kernel, test, &root, memory, disks, shares);
-    leftovers::remove(&root);
-    let output = result?;
+    let setup = Setup {
+        kernel: kernel.clone(),
+        memory,
+        shares,
+        ..Setup::default()
+    };
+    let output = run_test(&format!("{SUITE}::{test}"), setup, disks, &[])?;
     println!("{}{}", output.stdout, output.stderr);
-    // A name that matches no test runs nothing and still exits with 0, so check that a test passed.
-    anyhow::ensure!(
-        output.status == 0 && output.stdout.contains("test result: ok. 1 passed"),
-        "{test} failed in the virtual machine"
-    );
+    anyhow::ensure!(output.has_passed(), "{test} failed in the virtual machine");
     Ok(())
 }
 
-fn run_in_vm(
-    kernel: &Kernel,
-    test: &str,
-    root: &std::path::Path,
-    memory: u32,
-    sizes: &[u64],
-    shares: Vec<Share>,
-) -> anyhow::Result<Output> {
-    let mut disks = Vec::new();
-    for (number, size) in [SCRATCH_DISK_BYTES].iter().chain(sizes).enumerate() {
-        disks.push(disk(&root.join(format!("disk{number}")), *size)?);
+impl Output {
+    /// Whether this is the output of one test that has passed. A name that matches no test also exits with 0.
+    pub fn has_passed(&self) -> bool {
+        self.status == 0 && self.stdout.contains("test result: ok. 1 passed")
     }
+}
+
+/// Runs the test with this full name in a virtual machine like that of [`inside`], with these environment variables.
+pub fn run_test(
+    test: &str,
+    mut setup: Setup,
+    disks: &[u64],
+    variables: &[(&str, &str)],
+) -> anyhow::Result<Output> {
+    let root = leftovers::new_root()?;
+    let run = || {
+        for (number, size) in [SCRATCH_DISK_BYTES].iter().chain(disks).enumerate() {
+            setup
+                .disks
+                .push(disk(&root.join(format!("disk{number}")), *size)?);
+        }
+        run_in_vm(test, &{ setup }, variables)
+    };
+    let result = run();
+    leftovers::remove(&root);
+    result
+}
+
+fn run_in_vm(test: &str, setup: &Setup, variables: &[(&str, &str)]) -> anyhow::Result<Output> {
     let program = env::current_exe().context("locating the test binary")?;
-    let mut vm = Vm::start(&Setup {
-        kernel: kernel.clone(),
-        memory,
-        disks,
-        shares,
-    })?;
+    let mut vm = Vm::start(setup)?;
     vm.run("mkfs.ext4 -q -E nodiscard /dev/ubda && mount /dev/ubda /var/tmp && chmod 1777 /var/tmp")?;
     // If the build directory is below /var/tmp, that mount has hidden it, so bind it again.
     vm.run("b=$(</run/vm/build); [ -e \"$b/deps\" ] || { mkdir -p \"$b\" && mount -n --bind /run/build \"$b\"; }")?;
-    let slowness = kernel.slowness();
+    let slowness = setup.kernel.slowness();
     let mut settings = format!(
         "{IN_VM_VAR}={slowness} {SLOWNESS}={RAFT_SLOWDOWN_FACTOR} STOR_TESTS_SKIPPED=/run/vm/skipped"
     );
@@ -106,10 +117,13 @@ fn run_in_vm(
             write!(settings, " {name}='{}'", value.display())?;
         }
     }
+    for (name, value) in variables {
+        write!(settings, " {name}='{}'", value.replace('\'', r"'\''"))?;
+    }
     let output = vm.try_within(
         env::var_os(EVERY_STEP).map_or(TEST_TIMEOUT, |_| EVERY_STEP_TEST_TIMEOUT),
         &format!(
-            "cd / && {settings} exec '{}' --exact '{SUITE}::{test}' --include-ignored --nocapture",
+            "cd / && {settings} exec '{}' --exact '{test}' --include-ignored --nocapture",
             program.display()
         ),
     )?;

@@ -31,7 +31,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::network::{Network, Tap};
 use crate::{leftovers, process};
 
-pub use inside::{EVERY_STEP, SNAPSHOTS, inside, inside_with_shares};
+pub use inside::{EVERY_STEP, SNAPSHOTS, inside, inside_with_shares, run_test};
 pub use kernel::Kernel;
 
 use kernel::Boot;
@@ -68,6 +68,8 @@ pub struct Setup {
     pub disks: Vec<PathBuf>,
     /// Directories shared with the host.
     pub shares: Vec<Share>,
+    /// Which of the host's CPUs it takes, counted from that of its test. A VM on a network takes that of its port.
+    pub cpu: usize,
 }
 
 impl Default for Setup {
@@ -77,6 +79,7 @@ impl Default for Setup {
             memory: 512,
             disks: Vec::new(),
             shares: Vec::new(),
+            cpu: 0,
         }
     }
 }
@@ -115,6 +118,14 @@ pub struct Vm {
 /// What the host lacks to run a VM with the default kernel; `None` if nothing is missing.
 pub fn missing() -> Option<String> {
     Kernel::chosen().missing()
+}
+
+/// What the host lacks for thin pools in a VM; `None` if nothing is missing.
+pub fn missing_thin_pools() -> Option<String> {
+    let is_missing = ["/usr/sbin/lvm", "/usr/sbin/thin_check"]
+        .iter()
+        .any(|path| !Path::new(path).exists());
+    is_missing.then(|| "lvm2 and thin-provisioning-tools (Debian's packages)".to_owned())
 }
 
 /// What the host lacks to run VMs with this kernel on a network; `None` if nothing is missing.
@@ -209,7 +220,7 @@ impl Vm {
             jobs: 0,
             slowness: setup.kernel.slowness(),
         };
-        pin_to_one_cpu(vm.pid(), tap.map_or(0, |tap| tap.index))?;
+        pin_to_one_cpu(vm.pid(), tap.map_or(setup.cpu, |tap| tap.index))?;
         let start = Instant::now();
         while !vm.root.join("jobs/ready").exists() {
             if start.elapsed() > BOOT_TIMEOUT || !vm.is_running()? {

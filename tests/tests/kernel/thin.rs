@@ -69,8 +69,8 @@ pub(crate) fn with(
     prepare: impl FnOnce() -> anyhow::Result<()>,
     body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    if !Path::new("/usr/sbin/lvm").exists() || !Path::new("/usr/sbin/thin_check").exists() {
-        skip::skipped(test, "lvm2 and thin-provisioning-tools (Debian's packages)");
+    if let Some(missing) = vm::missing_thin_pools() {
+        skip::skipped(test, &missing);
         return Ok(());
     }
     vm::inside(&Kernel::chosen(), test, VM_MEMORY_MIB, disks, || {

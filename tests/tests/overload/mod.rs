@@ -1,15 +1,14 @@
 //! Clients that want ten times more than a disk or a link can give, while nothing fails.
 #![expect(clippy::print_stdout, reason = "tests print their measurements")]
 
-mod disk_limit;
 mod load;
 
 use anyhow::ensure;
 use stor_tests::cluster::{self, CLIENT, Cluster, machine_of};
+use stor_tests::disk_limit::DiskLimit;
 use stor_tests::network::Network;
 use stor_tests::skip;
 
-use self::disk_limit::DiskLimit;
 use self::load::{Load, NODES};
 
 const HARD_DISK_IOPS: u32 = 150;

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use stor_api::objects::{ChecksumState, ReplicaState, Schedule, ScrubState, VolumeDetails, VolumeState};
 
-use super::io::SECTOR;
+use super::io::BLOCK_BYTES;
 use super::model::{Content, Damage};
 use super::site::{Answer, is_at_rest};
 use super::verdicts::{LOST, NOT_DONE};
@@ -128,6 +128,9 @@ impl World {
                     .iter()
                     .any(|attachment| attachment.node == *node)
             }),
+            ["volume", "detach", _, "--node", node, ..] => self
+                .listed(name)
+                .is_some_and(|one| one.attachments.iter().all(|attachment| attachment.node != *node)),
             ["volume", "detach", ..] => holds(&|one| one.volume.attachments.is_empty()),
             ["volume", "set", _, "--checksums", "on", "--wait"] => {
                 holds(&|one| one.checksums.state == ChecksumState::On)
@@ -199,10 +202,10 @@ impl World {
             for copy in self
                 .copies(&object)
                 .iter()
-                .filter(|copy| is_verified && copy.is_current)
+                .filter(|copy| is_verified && copy.is_current && copy.is_visible())
             {
                 let left = copy.bad_blocks(content, &damaged);
-                let offsets: Vec<_> = left.iter().take(5).map(|index| index * SECTOR).collect();
+                let offsets: Vec<_> = left.iter().take(5).map(|index| index * BLOCK_BYTES).collect();
                 ensure!(
                     left.is_empty(),
                     "{NOT_DONE}: {object} on {} still has damage at {offsets:?}",

@@ -12,7 +12,7 @@ use stor_api::objects::{Replica, ReplicaState, SnapshotCopyState, SnapshotState,
 use stor_tests::block::BLOCK;
 use stor_tests::maps;
 
-use super::io::SECTOR;
+use super::io::BLOCK_BYTES;
 use super::model::{Block, Content, Damage, FLIPPED_BIT, FLIPPED_BYTE, Loss};
 use super::site::View;
 use super::verdicts::{LOST, Outcome, Risk};
@@ -28,9 +28,16 @@ pub(super) struct Copy {
     pub is_current: bool,
     /// Its volume has a replica there that is in sync and not about to be removed.
     stays: bool,
+    /// It is a thin volume, which cannot be truncated or removed like a file.
+    is_thin: bool,
 }
 
 impl Copy {
+    /// Whether the test can read it. The thin volume of a snapshot is active only while Stor reads it.
+    pub(super) fn is_visible(&self) -> bool {
+        !self.is_thin || self.table.extension().is_some_and(|one| one == "meta")
+    }
+
     /// Those of `indices` whose content in the file is not what the model allows.
     pub(super) fn bad_blocks(&self, content: &Content, indices: &[u64]) -> Vec<u64> {
         let Ok(file) = File::open(&self.data) else {
@@ -40,8 +47,11 @@ impl Copy {
         _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
         let mut bytes = [0; BLOCK];
         let mut is_good = |index: u64| {
-            file.read_exact_at(&mut bytes, index * SECTOR).is_ok()
-                && content.block(index).may_be(index, &bytes)
+            let is_read = file.read_exact_at(&mut bytes, index * BLOCK_BYTES).is_ok();
+            if let Some(cipher) = &content.cipher {
+                cipher.decrypt(index * BLOCK_BYTES, &mut bytes);
+            }
+            is_read && content.block(index).may_be(index, &bytes)
         };
         indices.iter().copied().filter(|index| !is_good(*index)).collect()
     }
@@ -59,7 +69,10 @@ pub(super) fn lacking<'a>(
 /// Changes one bit of each of the 4 KiB blocks.
 fn flip(path: &Path, indices: &[u64]) -> std::io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    for offset in indices.iter().map(|index| index * SECTOR + FLIPPED_BYTE as u64) {
+    for offset in indices
+        .iter()
+        .map(|index| index * BLOCK_BYTES + FLIPPED_BYTE as u64)
+    {
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset)?;
         file.write_all_at(&[byte[0] ^ FLIPPED_BIT], offset)?;
@@ -68,7 +81,7 @@ fn flip(path: &Path, indices: &[u64]) -> std::io::Result<()> {
 }
 
 fn is_plain(block: &Block) -> bool {
-    block.is_owed() && matches!(block.tags[..], [tag] if tag != 0)
+    block.is_owed() && matches!(block.tags[..], [tags] if tags[0] != 0)
 }
 
 impl World {
@@ -108,12 +121,9 @@ impl World {
         let is_in_sync = |replica: &Replica| replica.in_sync && replica.state == ReplicaState::InSync;
         let copy = |node: &str, pool: &str, stem: String, table: &str, is_current| Copy {
             node: node.to_owned(),
-            data: self.site.pool(node, pool).join(id).join(format!("{stem}.data")),
-            table: self
-                .site
-                .pool(node, pool)
-                .join(id)
-                .join(format!("{stem}.{table}")),
+            data: self.site.stored(node, pool, id, &format!("{stem}.data")),
+            table: self.site.stored(node, pool, id, &format!("{stem}.{table}")),
+            is_thin: self.site.is_thin(pool),
             is_current,
             stays: replicas
                 .iter()
@@ -155,9 +165,15 @@ impl World {
             self.copies(object).into_iter().partition(|one| one.node == node);
         let without_table = &self.model.get(&id).without_table;
         others.retain(|one| {
-            one.is_current && one.stays && !self.is_faulty(&one.node) && !without_table.contains(&one.node)
+            one.is_current
+                && one.stays
+                && one.is_visible()
+                && !self.is_faulty(&one.node)
+                && !without_table.contains(&one.node)
         });
-        let victim = victims.pop().filter(|one| one.is_current && one.data.exists());
+        let victim = victims
+            .pop()
+            .filter(|one| one.is_current && one.is_visible() && one.data.exists());
         Ok(victim.map(|victim| (id, victim, others)))
     }
 
@@ -246,16 +262,17 @@ impl World {
         let content = self.model.get(&id);
         let all = content.indices(|_| true);
         let is_whole = |copy: &Copy| copy.table.exists() && copy.bad_blocks(content, &all).is_empty();
-        if content.gap.is_some() || !content.is_owed() || !others.iter().any(is_whole) {
+        let is_possible = !victim.is_thin || harm == "damage-table";
+        if !is_possible || content.gap.is_some() || !content.is_owed() || !others.iter().any(is_whole) {
             return Ok(false);
         }
         let cut = |length| File::options().write(true).open(&victim.data)?.set_len(length);
         let result = match harm {
             "truncate" => cut(0),
-            "shorten" => cut(100 * SECTOR + 1),
+            "shorten" => cut(100 * BLOCK_BYTES + 1),
             "remove" => fs::remove_file(&victim.data),
             "remove-table" => fs::remove_file(&victim.table),
-            _ => flip(&victim.table, &[maps::TABLE / SECTOR]),
+            _ => flip(&victim.table, &[maps::TABLE / BLOCK_BYTES]),
         };
         self.harmed.insert((id.clone(), node.to_owned()));
         if harm.ends_with("table") {
@@ -278,8 +295,13 @@ impl World {
             return false;
         };
         let needs_backups = self.model.get(&id).has_met_loss();
-        let packs = fs::read_dir(self.site.remote().join("volumes").join(&id).join("packs"));
-        let packs = packs.into_iter().flatten().flatten();
+        let packs = fs::read_dir(self.site.remote.dir().join("volumes").join(&id).join("packs"));
+        // MinIO keeps each object in a directory.
+        let packs = packs
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|pack| pack.path().is_file());
         let largest = packs
             .filter_map(|pack| Some((pack.metadata().ok()?.len(), pack.path())))
             .max();
@@ -288,7 +310,7 @@ impl World {
             return false;
         };
         self.damaged_packs.insert(id, false);
-        flip(&path, &[size / SECTOR / 2]).is_ok()
+        flip(&path, &[size / BLOCK_BYTES / 2]).is_ok()
     }
 
     /// Excuses the blocks that went with a removed copy because nothing had met the damage of the remaining ones.

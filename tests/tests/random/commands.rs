@@ -8,7 +8,7 @@ use stor_api::objects::ChecksumState;
 
 use super::answers::{new_volume, option};
 use super::faults::Kind;
-use super::model::{Content, Key, Loss, content_of};
+use super::model::{Content, Key, Loss, content_of, sectors_of};
 use super::site::{View, is_at_rest};
 use super::verdicts::{NOT_DONE, Outcome, Risk};
 use super::world::{SCHEDULED, World, key_of};
@@ -47,6 +47,17 @@ fn settings(view: &View) -> String {
 
 impl World {
     pub(super) fn command(&mut self, words: &[&str], interrupt: Option<Duration>) -> anyhow::Result<Outcome> {
+        if let ["volume", "detach", name, options @ ..] = words
+            && !options.contains(&"--node")
+            && let Some([others @ .., _]) = self.view.volume(name).map(|one| &one.volume.attachments[..])
+        {
+            for node in others.iter().map(|one| one.node.clone()).collect::<Vec<_>>() {
+                let outcome = self.step(&[words, &["--node", &node]].concat().join(" "))?;
+                if outcome != Outcome::Done || options.contains(&"--dry-run") {
+                    return Ok(outcome);
+                }
+            }
+        }
         let Some(line) = self.prepare(words)? else {
             return Ok(Outcome::Refused);
         };
@@ -60,6 +71,8 @@ impl World {
             && !is_dry
             // Only its data can refuse an export.
             && words.get(1) != Some(&"export")
+            // Only its node knows that a device is open.
+            && (words.get(1) != Some(&"detach") || self.unanswered.is_empty())
             && self.site.storctl(&format!("{line} --dry-run"))?.outcome == Outcome::Done
         {
             // A repair can change the answer between two requests.
@@ -111,7 +124,12 @@ impl World {
                 let size = answer.json["size_bytes"]
                     .as_u64()
                     .context("the export has no size")?;
-                self.compare_export(object, &source.context("the exported object is unknown")?, size)?;
+                self.compare_export(
+                    object,
+                    &source.context("the exported object is unknown")?,
+                    size,
+                    &[],
+                )?;
             }
             _ if answer.outcome == Outcome::Failed => self.check_failure(words, &answer)?,
             _ if is_done && is_observed => {
@@ -150,6 +168,10 @@ impl World {
                         .join(" "),
                 ));
             }
+            ["volume", "export", ..] => {
+                let key = self.source(words).map(|content| self.key_option(&content));
+                return Ok(Some(words.join(" ") + &key.unwrap_or_default()));
+            }
             // Whether the old disk may come back must not be in doubt.
             ["pool", "replace", ..] if self.faults.iter().any(|fault| fault.kind != Kind::FailedPool) => {
                 return Ok(None);
@@ -164,7 +186,7 @@ impl World {
         let object = match words {
             ["volume", "import", ..] => {
                 let mut image = Content::default();
-                image.write(0..IMAGE_BLOCKS, self.tag(), true);
+                image.write(&sectors_of(0..IMAGE_BLOCKS), self.tag(), true);
                 return Some(image);
             }
             ["backup", "restore", backup, ..] => {
@@ -176,7 +198,11 @@ impl World {
             _ => option(words, "--from-snapshot").or(option(words, "--from-volume"))?,
         };
         let id = self.id_of(object)?;
-        let mut content = self.model.get(&id).copy(self.is_degraded);
+        // A rollback replaces good data, so it must wait for a good copy of each block.
+        let mut content = self
+            .model
+            .get(&id)
+            .copy(self.is_degraded && words[1] != "rollback");
         content.follows = (!object.contains('@')).then_some(id);
         Some(content)
     }
@@ -234,7 +260,9 @@ impl World {
                     .unlisted_backups
                     .retain(|name, _| !name.contains(SCHEDULED));
             }
-            ["volume", "attach", ..] if words.contains(&"--force") => _ = self.ended_engines.insert(id),
+            ["volume", "attach" | "detach", ..] if words.contains(&"--force") => {
+                _ = self.ended_engines.insert(id);
+            }
             ["node", "lost", ..] => self.has_lost_storage = true,
             ["pool", "replace", _, "--node", node, ..] => {
                 self.faults.retain(|fault| fault.victim != *node);

@@ -6,20 +6,34 @@
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::lossy::rng::LossRng;
 
-use super::operations::{DELETING, FEATURES, Group, OPERATIONS, REACTIONS, RESTARTS, SOAK_FAULTS};
+use super::operations::{
+    DELETING, FEATURES, GUEST_FAULTS, Group, OPERATIONS, REACTIONS, RESTARTS, SOAK_FAULTS,
+};
 use super::site::Site;
 use super::verdicts::Outcome;
 use super::world::{SCHEDULED, World};
 
 const VOLUMES: [&str; 3] = ["a", "b", "c"];
-const FIRST_VOLUME: &str = "volume import NEW {dir}/image --replicas 2|2|2|3";
+/// The blocks near which a large volume has data: its start, 2^32 bytes, 2^32 sectors, and its end.
+const FAR_APART: [u64; 4] = [0, (1 << 20) - 64, (1 << 29) - 64, (3 << 28) - 200];
 const MAKE_ROOM: &str =
     "volume export PEER {dir}/exported --force; volume detach PEER; volume delete PEER --snapshots";
 
 pub(super) type Operation = (Group, u64, &'static str);
 
+/// Where a run takes place, which decides its faults.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place<'a> {
+    Host,
+    Soak,
+    /// With this transport.
+    Guest(&'a str),
+}
+
 pub(super) struct Draw {
     rng: LossRng,
+    /// What creates a volume when one is missing.
+    start: Operation,
     features: Vec<Group>,
     faults: Vec<Group>,
     may_restart: bool,
@@ -37,12 +51,13 @@ pub(super) struct Draw {
 }
 
 impl Draw {
-    pub(super) fn new(seed: u64, may_restart: bool) -> Self {
+    pub(super) fn new(seed: u64, place: Place<'_>) -> Self {
         let mut draw = Self {
             rng: LossRng::new(seed),
+            start: OPERATIONS[0],
             features: vec![Group::Io],
             faults: Vec::new(),
-            may_restart,
+            may_restart: place != Place::Soak,
             favourites: Vec::new(),
             last: None,
             reactions: Vec::new(),
@@ -50,9 +65,20 @@ impl Draw {
             nth: 0,
             struck: String::new(),
         };
-        let faults = [SOAK_FAULTS, if may_restart { RESTARTS } else { &[] }].concat();
+        let faults = match place {
+            Place::Host => [SOAK_FAULTS, RESTARTS].concat(),
+            Place::Soak => SOAK_FAULTS.to_vec(),
+            Place::Guest(_) => GUEST_FAULTS.to_vec(),
+        };
+        draw.start = draw.of_groups(&[Group::Start]);
         let features = [DELETING, FEATURES, FEATURES].map(|groups| draw.pick(groups));
         draw.features.extend(features);
+        if matches!(place, Place::Guest(_)) && draw.chance(30) {
+            draw.features.push(Group::ThinPools);
+        }
+        if draw.start.2.contains("--sector-size") {
+            draw.features.push(Group::Sectors);
+        }
         draw.faults = (0..draw.pick(&[1, 2, 2, 3]))
             .map(|_| draw.pick(&faults))
             .collect();
@@ -60,8 +86,17 @@ impl Draw {
     }
 
     pub(super) fn favouring(mut self, operations: &[Operation]) -> Self {
-        if operations.iter().any(|one| one.0 == Group::Controllers) {
-            self.faults.push(Group::Controllers);
+        if operations.is_empty() {
+            return self;
+        }
+        // The cluster and the first volume can suit only one of them.
+        let chosen = self.pick(operations);
+        if chosen.0 == Group::Start {
+            self.start = chosen;
+        } else if chosen.0 == Group::Sectors {
+            self.start = self.among(|one| one.0 == Group::Start && one.2.contains("--sector-size"));
+        } else if RESTARTS.contains(&chosen.0) {
+            self.faults = vec![chosen.0];
         }
         // An operation may need what the others of its feature leave behind.
         let groups = operations.iter().map(|one| one.0);
@@ -80,14 +115,37 @@ impl Draw {
     }
 
     /// The first step.
-    pub(super) fn cluster(&mut self) -> String {
-        let controllers = if self.faults.contains(&Group::Controllers) {
-            self.pick(&[1, 3, 3])
+    pub(super) fn cluster(&mut self, place: Place<'_>) -> String {
+        let has = |group| self.faults.contains(&group);
+        let (has_network, needs_s3) = (has(Group::Network), has(Group::Remote));
+        let controllers: &[u8] = if has_network {
+            &[3]
+        } else if has(Group::Catalogue) {
+            &[1]
+        } else if has(Group::Controllers) {
+            &[1, 3, 3, 3]
+        } else if place == Place::Host {
+            &[1, 3]
         } else {
-            1
+            // The one CPU of a guest has little time left for idle controllers.
+            &[1, 1, 1, 3]
         };
-        let file_systems = STORAGE.map(|_| self.pick(&["xfs", "ext4"]));
-        format!("cluster {controllers} {}", file_systems.join(" "))
+        let controllers = self.pick(controllers);
+        let large = if self.start.2.contains("3Ti") {
+            " large"
+        } else {
+            ""
+        };
+        if let Place::Guest(transport) = place {
+            return format!("cluster {controllers} thin thin thin{large} {transport}");
+        }
+        let pools = STORAGE.map(|_| self.pick(&["xfs", "ext4"])).join(" ");
+        let option = match (has_network, needs_s3 || self.chance(15)) {
+            (true, _) => " network",
+            (_, true) => " s3",
+            _ => "",
+        };
+        format!("cluster {controllers} {pools}{large}{option}")
     }
 
     fn among(&mut self, filter: impl Fn(&Operation) -> bool) -> Operation {
@@ -134,13 +192,17 @@ impl Draw {
     /// Draws an operation, and runs its steps.
     pub(super) fn advance(&mut self, world: &mut World) -> anyhow::Result<()> {
         let was_fault = self.last.is_some_and(|last| !self.features.contains(&last.0));
-        if !world.faults.is_empty() && self.chance(if was_fault { 10 } else { 45 }) {
+        if (!world.faults.is_empty() || world.overload.is_some())
+            && self.chance(if was_fault { 10 } else { 45 })
+        {
             return world.step("heal").map(drop);
         }
         let usable = world.view.volumes.iter().filter(|one| !one.retired);
         let names: Vec<_> = usable.map(|one| one.volume.name.clone()).collect();
         if names.is_empty() {
-            return self.run(world, FIRST_VOLUME).map(drop);
+            let outcome = self.run(world, self.start.2)?;
+            world.summary.count(self.start.2, outcome, 1);
+            return Ok(());
         }
         if !names.contains(&self.volume) || self.chance(8) {
             self.volume = self.pick(&names);
@@ -204,7 +266,7 @@ impl Draw {
         } else {
             "snapshot create VOLUME@NAME"
         };
-        let attach = format!("volume attach VOLUME --node {CLIENT} --transport socket");
+        let attach = format!("volume attach VOLUME --node {CLIENT} --transport {{transport}}");
         let schedule = "schedule create auto-VOLUME --cron @yearly --volume VOLUME --keep 1|2 -|-|--remote&r";
         let needs = [
             ("SCHEDULE", volume.schedules.is_empty(), schedule),
@@ -219,7 +281,7 @@ impl Draw {
             ("ATTACHED", !is_attached, &attach),
             ("DETACHED", is_attached, "volume detach VOLUME"),
             ("NEW", world.view.volumes.len() == VOLUMES.len(), MAKE_ROOM),
-            ("PEER", world.view.volumes.len() < 2, FIRST_VOLUME),
+            ("PEER", world.view.volumes.len() < 2, self.start.2),
         ];
         for (_, _, template) in needs
             .iter()
@@ -245,6 +307,11 @@ impl Draw {
             .copied()
             .filter(|node| *node != self.struck)
             .collect();
+        let is_large = world
+            .view
+            .volume(&volume)
+            .is_some_and(|one| one.volume.size_bytes > 1 << 40);
+        let offset = self.rng.below(128) + if is_large { self.pick(&FAR_APART) } else { 0 };
         let nth = self.nth;
         let mut any = |names: &[&str]| (!names.is_empty()).then(|| self.pick(names).to_owned());
         vec![
@@ -255,7 +322,7 @@ impl Draw {
             ("PEER", any(&peers)),
             ("NEW", unused.first().map(|name| (*name).to_owned())),
             ("NAME", Some(format!("n{}", world.tag()))),
-            ("OFFSET", Some(self.rng.below(128).to_string())),
+            ("OFFSET", Some(offset.to_string())),
             ("SNAPSHOT", Some(format!("{volume}@^{nth}"))),
             ("BACKUP", Some(format!("{volume}@%{nth}"))),
             ("SCHEDULE", Some(format!("{SCHEDULED}{volume}"))),

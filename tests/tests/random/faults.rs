@@ -1,14 +1,15 @@
-//! Faults of processes, clocks and whole pools. They destroy nothing, and most last until the step `heal`.
+//! Faults of processes, clocks and whole pools. Most of them last until the step `heal`, which ends all faults.
 
 use std::fs;
 
 use anyhow::bail;
 use stor_api::objects::VolumeState;
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::{CLIENT, POOL, STORAGE};
+use stor_tests::cluster::{CLIENT, POOL, STORAGE, machine_of};
 use stor_tests::{maps, process, reflink, wait};
 
-use super::site::DISK_BYTES;
+use super::disks::DISK_BYTES;
+use super::machines::set_boot;
 use super::verdicts::{CRASH, Risk};
 use super::world::World;
 
@@ -27,20 +28,37 @@ pub(super) enum Kind {
     /// An empty disk is mounted over the pool's.
     FailedPool,
     FullPool,
+    /// Every request to the pool's disk fails.
+    BrokenDisk,
+    PowerOff,
+    /// The machine is cut off, by the cuts with this number.
+    Isolated(u32),
+    RemoteCut,
 }
 
 impl World {
     pub(super) fn is_faulty(&self, victim: &str) -> bool {
-        self.faults.iter().any(|fault| fault.victim == victim)
+        self.faults.iter().any(|fault| match fault.kind {
+            Kind::Isolated(_) => machine_of(&fault.victim) == machine_of(victim),
+            _ => fault.victim == victim,
+        })
     }
 
-    fn record(&mut self, victim: &str, kind: Kind) {
+    /// Records that the cluster has something to recover from.
+    pub(super) fn note_fault(&mut self) {
+        (self.is_degraded, self.was_at_rest) = (true, false);
+        if let Some(overload) = &mut self.overload {
+            overload.last_event = None;
+        }
+    }
+
+    pub(super) fn record(&mut self, victim: &str, kind: Kind) {
         self.faults.push(Fault {
             victim: victim.to_owned(),
             kind,
         });
-        (self.is_degraded, self.was_at_rest) = (true, false);
-        self.has_lost_storage |= kind == Kind::FailedPool;
+        self.note_fault();
+        self.has_lost_storage |= matches!(kind, Kind::FailedPool | Kind::BrokenDisk);
         let without_table = self
             .model
             .contents
@@ -58,10 +76,17 @@ impl World {
             "kill" => cluster.kill(&[daemon]).map(|()| Kind::Down),
             "stop" => cluster.terminate(daemon).map(|()| Kind::Down),
             "freeze" => process::pause(pid, &cluster.dir()).map(|()| Kind::Frozen(pid)),
-            "fill-pool" => cluster.fill_disk(daemon).map(|()| Kind::FullPool),
+            "fill-pool" if self.site.is_large => return Ok(false),
+            "fill-pool" => self.site.fill_pool(daemon).map(|()| Kind::FullPool),
+            "break-disk" => {
+                self.allow_cache_loss(&[daemon]);
+                self.site.break_disk(daemon).map(|()| Kind::BrokenDisk)
+            }
+            _ if self.site.is_thin(POOL) => return Ok(false),
             _ => {
                 let pool = self.site.pool(daemon, POOL);
-                fs::remove_file(pool.with_extension("image"))?;
+                let (image, aside) = (pool.with_extension("image"), self.site.file(daemon));
+                fs::rename(&image, aside)?;
                 reflink::EXT4
                     .mount_with_size(&pool, DISK_BYTES)
                     .map(|()| Kind::FailedPool)
@@ -75,7 +100,7 @@ impl World {
     }
 
     /// Records which checksums a node may not have stored. With `has_exited`, its dirty maps tell.
-    fn note_crash(&mut self, node: &str, has_exited: bool) {
+    pub(super) fn note_crash(&mut self, node: &str, has_exited: bool) {
         for volume in self.view.volumes.iter().map(|one| &one.volume) {
             let is_clean = |copy: &super::atlas::Copy| {
                 has_exited && maps::dirty_regions(&copy.table).is_ok_and(|regions| regions == 0)
@@ -99,13 +124,21 @@ impl World {
             return false;
         };
         self.ended_engines.extend(volume.map(|one| one.volume.id.clone()));
-        (self.is_degraded, self.was_at_rest) = (true, false);
+        self.note_fault();
         // The engine may have just exited.
         if fault == "kill-engine" {
             return process::kill(pid, &dir).is_ok();
         }
         self.record(name, Kind::Frozen(pid));
         process::pause(pid, &dir).is_ok()
+    }
+
+    pub(super) fn cut_remote(&mut self) -> bool {
+        let is_cut = self.site.remote.set_cut(true);
+        if is_cut {
+            self.record("r", Kind::RemoteCut);
+        }
+        is_cut
     }
 
     /// Restarts a daemon with a wrong wall clock. `heal` restarts it with the right one.
@@ -124,7 +157,7 @@ impl World {
         let is_at_rest = (self.is_degraded || self.is_busy)
             && self.faults.is_empty()
             && self.unfinished_jobs()?.is_none()
-            && self.health_problem()?.is_none();
+            && self.health_problem().is_none();
         if is_at_rest && self.was_at_rest {
             // Nothing may have met a harmed file yet.
             (self.is_degraded, self.is_busy) = (self.is_degraded && !self.harmed.is_empty(), false);
@@ -155,6 +188,7 @@ impl World {
 
     /// Ends all faults, or those of one daemon.
     pub(super) fn heal(&mut self, only: Option<&str>) -> anyhow::Result<bool> {
+        let was_overloaded = only.is_none() && self.end_overload()?;
         let ends = |fault: &mut Fault| only.is_none_or(|victim| fault.victim == victim);
         let ended: Vec<_> = self.faults.extract_if(.., ends).collect();
         for Fault { victim, kind } in &ended {
@@ -169,17 +203,26 @@ impl World {
                     self.site.cluster.start_again(&[victim])?;
                 }
                 Kind::FailedPool => {
-                    run_ok(
-                        "umount",
-                        &["--lazy", &self.site.pool(victim, POOL).to_string_lossy()],
-                    )?;
+                    let pool = self.site.pool(victim, POOL);
+                    run_ok("umount", &["--lazy", &pool.to_string_lossy()])?;
+                    fs::rename(self.site.file(victim), pool.with_extension("image"))?;
                 }
                 Kind::FullPool => {
-                    cluster.free_disk(victim)?;
+                    self.site.free_pool(victim)?;
                     self.note_crash(victim, false);
                 }
+                // A file system comes back without a restart, as the manual says.
+                Kind::BrokenDisk if !self.site.is_thin(POOL) => self.site.repair_disk(victim)?,
+                Kind::BrokenDisk | Kind::PowerOff => {
+                    self.kill_node(victim)?;
+                    self.site.repair_disk(victim)?;
+                    set_boot(&self.site.cluster, victim, self.tag())?;
+                    self.site.cluster.start_again(&[victim])?;
+                }
+                Kind::Isolated(number) => cluster.network()?.heal(*number)?,
+                Kind::RemoteCut => _ = self.site.remote.set_cut(false),
             }
         }
-        Ok(!ended.is_empty())
+        Ok(was_overloaded || !ended.is_empty())
     }
 }

@@ -11,13 +11,19 @@
 
 mod answers;
 mod atlas;
+mod catalogue;
 mod commands;
+mod disks;
 mod draw;
 mod faults;
+mod guest;
 mod io;
+mod machines;
 mod model;
 mod operations;
+mod overload;
 mod protection;
+mod remote;
 mod serving;
 mod settle;
 mod shrink;
@@ -34,15 +40,22 @@ use std::{env, fs, thread};
 
 use anyhow::{Context as _, anyhow, ensure};
 use stor_tests::cluster::Cluster;
+use stor_tests::disk_limit::DiskLimit;
+use stor_tests::network::Network;
 use stor_tests::{reflink, skip};
 
-use draw::{Draw, Operation};
-use operations::OPERATIONS;
+use draw::{Draw, Operation, Place};
+use guest::Plan;
+use operations::{Group, OPERATIONS};
 use shrink::{Run, replay, shrink};
+use site::transport_of;
 use verdicts::{Summary, invariant};
 use world::World;
 
 const STEPS: usize = 30;
+/// How many runs take place at a time.
+const JOBS: u64 = 3;
+const GUEST_JOBS: u64 = 2;
 /// From this many seeds on, every operation must have succeeded.
 const SEEDS_FOR_ALL_OPERATIONS: u64 = 20;
 /// The operations that have not are then favoured in up to this many rounds of further seeds.
@@ -64,7 +77,9 @@ fn can_run() -> bool {
     let missing = reflink::XFS
         .missing()
         .or(reflink::EXT4.missing())
-        .or(Cluster::missing_faketime());
+        .or(Cluster::missing_faketime())
+        .or(Network::missing())
+        .or(DiskLimit::missing());
     missing
         .inspect(|missing| skip::skipped("random operations", missing))
         .is_none()
@@ -79,11 +94,11 @@ fn operate(world: &mut World, mut draw: Draw) -> anyhow::Result<()> {
     world.step("settle").map(drop)
 }
 
-fn run_seed(seed: u64, favourites: &[Operation]) -> anyhow::Result<Run> {
-    let mut draw = Draw::new(seed, true).favouring(favourites);
-    let mut world = World::start(&draw.cluster())?;
+fn run_seed(seed: u64, place: Place<'_>, favourites: &[Operation]) -> anyhow::Result<Summary> {
+    let mut draw = Draw::new(seed, place).favouring(favourites);
+    let mut world = World::start(&draw.cluster(place))?;
     let result = world.step("steady").and_then(|_| operate(&mut world, draw));
-    Ok((world, result))
+    report((world, result))
 }
 
 fn read_steps(path: &Path) -> anyhow::Result<Vec<String>> {
@@ -102,7 +117,6 @@ fn report((world, result): Run) -> anyhow::Result<Summary> {
         return Ok(world.summary);
     }
     let dir = world.site.cluster.keep_logs_with_suffix("");
-    fs::write(dir.join("steps.log"), world.log.join("\n") + "\n")?;
     fs::write(dir.join("all.steps"), world.steps.join("\n") + "\n")?;
     let Err(error) = result else {
         return Ok(world.summary);
@@ -121,21 +135,25 @@ fn report((world, result): Run) -> anyhow::Result<Summary> {
     Err(error.context(format!("the steps are in {}", dir.display())))
 }
 
-/// Makes each named run on a cluster of its own, several at a time.
+/// The logs of a cluster are named after its thread.
+fn in_thread(name: String, run: impl FnOnce() -> anyhow::Result<Summary> + Send) -> anyhow::Result<Summary> {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name(name).spawn_scoped(scope, run)?;
+        thread.join().map_err(|_| anyhow!("the test panicked"))?
+    })
+}
+
+/// Makes each named run on a cluster of its own, by default `jobs` at a time. `run` also gets the number of its job.
 fn run_all<T: Sync>(
     runs: &[(String, T)],
-    run: impl Fn(&T) -> anyhow::Result<Summary> + Sync,
+    jobs: u64,
+    run: impl Fn(&T, usize) -> anyhow::Result<Summary> + Sync,
 ) -> anyhow::Result<Summary> {
     let (next, start) = (AtomicUsize::new(0), Instant::now());
-    let work = || {
+    let work = |job| {
         let mut results = Vec::new();
         while let Some((name, input)) = runs.get(next.fetch_add(1, Ordering::SeqCst)) {
-            // The logs of a cluster are named after its thread.
-            let result = thread::scope(|scope| {
-                let thread = thread::Builder::new().name(format!("random-{name}"));
-                let thread = thread.spawn_scoped(scope, || run(input))?;
-                thread.join().map_err(|_| anyhow!("the test panicked"))?
-            });
+            let result = in_thread(format!("random-{name}"), || run(input, job));
             let verdict = result
                 .as_ref()
                 .map_or_else(|error| format!("{error:#}"), |_| "passed".to_owned());
@@ -144,14 +162,14 @@ fn run_all<T: Sync>(
         }
         results
     };
-    let jobs = setting("JOBS", 3)?;
+    let jobs = usize::try_from(setting("JOBS", jobs)?)?;
     ensure!(
         jobs > 0 && !runs.is_empty(),
         "there is nothing to run: the numbers of jobs, seeds and lists must be at least 1"
     );
     let (mut summary, mut failed) = (Summary::default(), Vec::new());
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..jobs).map(|job| scope.spawn(move || work(job))).collect();
         for (name, result) in workers.into_iter().flat_map(|worker| {
             worker
                 .join()
@@ -176,39 +194,84 @@ fn named_seeds(first: u64, count: u64) -> Vec<(String, u64)> {
         .collect()
 }
 
-fn run_seeds(first: u64, count: u64) -> anyhow::Result<()> {
-    if !can_run() {
-        return Ok(());
-    }
-    let mut summary = run_all(&named_seeds(first, count), |seed| report(run_seed(*seed, &[])?))?;
+/// Runs seeds. If they are many, further ones follow until each of `operations` has succeeded.
+fn run_seeds(
+    (first, count): (u64, u64),
+    jobs: u64,
+    operations: fn(Group) -> bool,
+    run: impl Fn(u64, &[Operation], usize) -> anyhow::Result<Summary> + Sync,
+) -> anyhow::Result<()> {
+    let mut summary = run_all(&named_seeds(first, count), jobs, |seed, job| run(*seed, &[], job))?;
     for round in (0..=EXTRA_ROUNDS).filter(|_| count >= SEEDS_FOR_ALL_OPERATIONS) {
         let mut untested = OPERATIONS.to_vec();
-        untested.retain(|(_, _, template)| !summary.has_succeeded(template));
+        untested.retain(|(group, _, template)| operations(*group) && !summary.has_succeeded(template));
         if untested.is_empty() {
             break;
         }
         ensure!(round < EXTRA_ROUNDS, "these never succeeded: {untested:?}");
         let seeds = named_seeds(first + count + round * SEEDS_PER_ROUND, SEEDS_PER_ROUND);
-        summary.add(&run_all(&seeds, |seed| report(run_seed(*seed, &untested)?))?);
+        summary.add(&run_all(&seeds, jobs, |seed, job| run(*seed, &untested, job))?);
     }
     Ok(())
 }
 
+fn run_on_host(first: u64, count: u64) -> anyhow::Result<()> {
+    if !can_run() {
+        return Ok(());
+    }
+    let run = |seed, favourites: &[Operation], _| run_seed(seed, Place::Host, favourites);
+    run_seeds((first, count), JOBS, |group| group != Group::ThinPools, run)
+}
+
 #[test]
 fn fixed_seeds_keep_the_invariants() -> anyhow::Result<()> {
-    run_seeds(1, 3)
+    run_on_host(1, 3)
 }
 
 #[test]
 fn fresh_seeds_keep_the_invariants() -> anyhow::Result<()> {
-    run_seeds(fresh_seed()?, setting("SEEDS", 20)?)
+    run_on_host(fresh_seed()?, setting("SEEDS", 20)?)
+}
+
+fn run_in_this_guest(plan: &Plan) -> anyhow::Result<Summary> {
+    match plan {
+        Plan::Steps(steps) => report(replay(steps)?),
+        Plan::Seed(seed, transport, templates) => {
+            let mut favourites = OPERATIONS.to_vec();
+            favourites.retain(|one| templates.iter().any(|template| template == one.2));
+            run_seed(*seed, Place::Guest(transport), &favourites)
+        }
+    }
+}
+
+#[test]
+fn guest_seeds_keep_the_invariants() -> anyhow::Result<()> {
+    if let Some(result) = guest::serve(run_in_this_guest) {
+        return result;
+    }
+    let transports: Vec<_> = ["nbd", "ublk"]
+        .into_iter()
+        .filter(|one| guest::can_run(one))
+        .collect();
+    if transports.is_empty() {
+        return Ok(());
+    }
+    let run = |seed: u64, favourites: &[Operation], job| {
+        let transport = transports[usize::try_from(seed % transports.len() as u64)?];
+        let templates = favourites.iter().map(|one| one.2.to_owned()).collect();
+        guest::run(&Plan::Seed(seed, transport.to_owned(), templates), transport, job)
+    };
+    let seeds = (fresh_seed()?, setting("SEEDS", 4)?);
+    run_seeds(seeds, GUEST_JOBS, |group| group == Group::ThinPools, run)
 }
 
 #[test]
 fn two_sites_keep_the_application_whole() -> anyhow::Result<()> {
     if can_run() {
         let count = setting("SEEDS", 6)?;
-        let summary = run_all(&named_seeds(fresh_seed()?, count), |seed| sites::run(*seed))?;
+        let summary = run_all(&named_seeds(fresh_seed()?, count), JOBS, |seed, _| {
+            sites::run(*seed)
+        })?;
         let untested: Vec<_> = sites::STEPS
             .iter()
             .filter(|(_, step)| !summary.has_succeeded(step))
@@ -237,7 +300,12 @@ fn saved_lists_keep_the_invariants() -> anyhow::Result<()> {
         }
     }
     if can_run() {
-        run_all(&lists, |steps| report(replay(steps)?))?;
+        run_all(&lists, JOBS, |steps, job| {
+            match transport_of(steps.first().map_or("", String::as_str)) {
+                "socket" => report(replay(steps)?),
+                transport => guest::run(&Plan::Steps(steps.clone()), transport, job),
+            }
+        })?;
     }
     Ok(())
 }

@@ -1,11 +1,13 @@
-//! The reference model: what each volume, snapshot and backup may contain, as one tag for each 4 KiB.
+//! The reference model: what each volume, snapshot and backup may contain, as one tag for each 512 bytes.
 //!
 //! It knows no rule of Stor. What it knows about a block is copied with the block, so a clone of a snapshot inherits
 //! the damage and the excuses of that snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
+use stor_encryption::Cipher;
 use stor_tests::block;
 
 use super::protection::Protection;
@@ -14,6 +16,14 @@ use super::verdicts::Risk;
 /// The test damages a block by changing this bit of this byte.
 pub(super) const FLIPPED_BIT: u8 = 0x10;
 pub(super) const FLIPPED_BYTE: usize = 100;
+/// The bytes that this garbles in an encrypted volume.
+const GARBLED: Range<usize> = 96..112;
+/// The smallest unit of a write.
+pub(super) const SECTOR_BYTES: usize = 512;
+pub(super) const SECTORS_PER_BLOCK: u64 = 8;
+
+/// For each sector of a block, the step that wrote it; 0 is zeroes.
+pub(super) type Tags = [u64; 8];
 
 /// Whether a read may fail, because the test has left this object no good copy of the block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +48,8 @@ pub(super) enum Damage {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Block {
-    /// The writes that a read may return; 0 is zeroes. There are several while an outcome is unknown.
-    pub tags: Vec<u64>,
+    /// What a read may return. There are several while an outcome is unknown.
+    pub tags: Vec<Tags>,
     pub loss: Loss,
     pub damage: Damage,
     /// The documented risk under which the block may be wrong or unreadable.
@@ -54,19 +64,28 @@ static UNWRITTEN: Block = Block {
 };
 
 impl Block {
-    fn tags(&self) -> &[u64] {
-        if self.tags.is_empty() { &[0] } else { &self.tags }
+    fn tags(&self) -> &[Tags] {
+        if self.tags.is_empty() {
+            &[[0; 8]]
+        } else {
+            &self.tags
+        }
     }
 
     pub(super) fn may_be(&self, index: u64, bytes: &[u8]) -> bool {
-        self.tags().iter().any(|tag| bytes == content_of(index, *tag))
+        self.tags().iter().any(|tags| bytes == bytes_of(index, tags))
     }
 
     /// Whether `bytes` are what the test's damage has made of the block.
-    pub(super) fn may_be_damaged(&self, index: u64, bytes: &[u8]) -> bool {
-        let mut restored = bytes.to_vec();
-        restored[FLIPPED_BYTE] ^= FLIPPED_BIT;
-        self.may_be(index, &restored)
+    pub(super) fn may_be_damaged(&self, index: u64, bytes: &[u8], is_encrypted: bool) -> bool {
+        self.tags().iter().any(|tags| {
+            let mut damaged = bytes_of(index, tags);
+            damaged[FLIPPED_BYTE] ^= FLIPPED_BIT;
+            if is_encrypted {
+                damaged[GARBLED].copy_from_slice(&bytes[GARBLED]);
+            }
+            damaged == bytes
+        })
     }
 
     /// Whether it must be readable, with the right content.
@@ -93,8 +112,29 @@ pub(super) fn content_of(index: u64, tag: u64) -> Vec<u8> {
     }
 }
 
+fn bytes_of(index: u64, tags: &Tags) -> Vec<u8> {
+    let mut bytes = content_of(index, tags[0]);
+    for (sector, tag) in tags.iter().enumerate().filter(|(_, tag)| **tag != tags[0]) {
+        let part = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
+        bytes[part.clone()].copy_from_slice(&content_of(index, *tag)[part]);
+    }
+    bytes
+}
+
+/// The sectors of some blocks.
+pub(super) fn sectors_of(blocks: Range<u64>) -> Range<u64> {
+    blocks.start * SECTORS_PER_BLOCK..blocks.end * SECTORS_PER_BLOCK
+}
+
+/// The blocks that have some sectors.
+pub(super) fn blocks_of(sectors: &Range<u64>) -> Range<u64> {
+    sectors.start / SECTORS_PER_BLOCK..sectors.end.div_ceil(SECTORS_PER_BLOCK)
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
+    /// The cipher of an encrypted volume, which its snapshots, clones and backups share.
+    pub cipher: Option<Arc<Cipher>>,
     pub blocks: BTreeMap<u64, Block>,
     /// The risk under which damage that happens now may go unnoticed.
     pub gap: Option<Risk>,
@@ -109,15 +149,22 @@ impl Content {
         self.blocks.get(&index).unwrap_or(&UNWRITTEN)
     }
 
-    pub(super) fn write(&mut self, range: Range<u64>, tag: u64, is_certain: bool) {
-        let written = Block {
-            tags: vec![tag],
-            ..Block::default()
-        };
-        for index in range {
+    pub(super) fn write(&mut self, sectors: &Range<u64>, tag: u64, is_certain: bool) {
+        for index in blocks_of(sectors) {
             let block = self.blocks.entry(index).or_default();
+            let own = sectors_of(index..index + 1);
+            let is_whole = sectors.start <= own.start && own.end <= sectors.end;
+            let mut written = if is_whole { Block::default() } else { block.clone() };
+            written.tags = written.tags().to_vec();
+            for tags in &mut written.tags {
+                let covered = own
+                    .clone()
+                    .zip(tags)
+                    .filter(|(sector, _)| sectors.contains(sector));
+                covered.for_each(|(_, old)| *old = tag);
+            }
             if is_certain {
-                block.clone_from(&written);
+                *block = written;
             } else {
                 block.allow(&written);
             }
@@ -156,6 +203,7 @@ impl Content {
         }
         Self {
             blocks,
+            cipher: self.cipher.clone(),
             ..Self::default()
         }
     }
@@ -190,6 +238,8 @@ pub(super) enum Key {
     Id(String),
     /// All that the volume with this ID has contained since the last listing. A new snapshot has one of these states.
     Recent(String),
+    /// All that the volume with this ID has contained since its last flush, if it has been written since.
+    Unflushed(String),
     /// A volume with this name that has been requested, and was not listed yet.
     Requested(String),
 }
@@ -232,10 +282,32 @@ impl Model {
         }
     }
 
-    pub(super) fn write(&mut self, id: &str, range: &Range<u64>, tag: u64, is_acknowledged: bool) {
+    /// Starts a record of what the volume with this ID contains from now on.
+    pub(super) fn follower_of(&self, id: &str) -> Content {
+        Content {
+            follows: Some(id.to_owned()),
+            ..self.get(id).clone()
+        }
+    }
+
+    pub(super) fn write(&mut self, id: &str, sectors: &Range<u64>, tag: u64, is_certain: bool) {
+        let flushed = self.follower_of(id);
+        self.contents
+            .entry(Key::Unflushed(id.to_owned()))
+            .or_insert(flushed);
         self.change(id, |content, is_volume| {
-            content.write(range.clone(), tag, is_volume && is_acknowledged);
+            content.write(sectors, tag, is_volume && is_certain);
         });
+    }
+
+    pub(super) fn flush(&mut self, id: &str) {
+        self.contents.remove(&Key::Unflushed(id.to_owned()));
+    }
+
+    /// Allows a volume to lose its unflushed writes. Returns false if it has none.
+    pub(super) fn lose_unflushed(&mut self, id: &str) -> bool {
+        let older = self.contents.get(&Key::Unflushed(id.to_owned())).cloned();
+        older.inspect(|older| self.replace(id, older, false)).is_some()
     }
 
     /// Gives a volume other content, as a rollback does.

@@ -6,7 +6,11 @@
 /// A feature or a kind of fault. Each run enables a few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Group {
+    /// The volume with which a run starts.
+    Start,
     Io,
+    Sectors,
+    Sharing,
     Volumes,
     Replicas,
     Nodes,
@@ -27,6 +31,14 @@ pub(super) enum Group {
     SnapshotDamage,
     LostSectors,
     PackDamage,
+    Overload,
+    Network,
+    Remote,
+    Disks,
+    Power,
+    Reinstalls,
+    Catalogue,
+    ThinPools,
 }
 
 use Group::*;
@@ -34,7 +46,7 @@ use Group::*;
 /// The features that delete or replace copies of data. Each run has one.
 pub(super) const DELETING: &[Group] = &[Replicas, Replicas, Schedules, Schedules, Backups, Nodes];
 pub(super) const FEATURES: &[Group] = &[
-    Volumes, Replicas, Nodes, Pools, Snapshots, Clones, Scrubs, Schedules, Backups, Names,
+    Volumes, Replicas, Nodes, Pools, Snapshots, Clones, Scrubs, Schedules, Backups, Names, Sharing,
 ];
 /// The faults that restart no process. A soak has only these, because a restart would hide a leak.
 pub(super) const SOAK_FAULTS: &[Group] = &[
@@ -50,17 +62,60 @@ pub(super) const SOAK_FAULTS: &[Group] = &[
     LostSectors,
     PackDamage,
 ];
-pub(super) const RESTARTS: &[Group] = &[Processes, Processes, Processes, Controllers];
+/// The other faults.
+pub(super) const RESTARTS: &[Group] = &[
+    Processes,
+    Processes,
+    Processes,
+    Controllers,
+    Overload,
+    Overload,
+    Network,
+    Network,
+    Remote,
+    Disks,
+    Power,
+    Reinstalls,
+    Catalogue,
+];
+/// The faults in a guest.
+pub(super) const GUEST_FAULTS: &[Group] = &[
+    Power,
+    Power,
+    Power,
+    Processes,
+    Processes,
+    Freezes,
+    Controllers,
+    Interruptions,
+    PoolFaults,
+    ReplicaDamage,
+    LostSectors,
+    Overload,
+    Disks,
+    Reinstalls,
+    Catalogue,
+];
 
 /// The group of each operation, its weight in that group, and its template.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
+    (Start, 4, "volume import NEW {dir}/image --replicas 2|2|2|3"),
+    (Start, 1, "volume import NEW {dir}/image --replicas 2|3 --encrypt --key-file {dir}/key"),
+    (Start, 1, "volume import NEW {dir}/image --replicas 2|3 --sector-size 512"),
+    (Start, 2, "volume create NEW 3Ti --replicas 2|2|3; \
+        volume attach NEW --node k1 --transport {transport}; \
+        write NEW 0 200; write NEW 1048512 200; write NEW 536870848 200; write NEW 805306168 200"),
     (Io, 4, "write ATTACHED OFFSET 1|8|64|700"),
     (Io, 1, "discard ATTACHED OFFSET 1|64"),
     (Io, 1, "flush ATTACHED"),
     (Io, 2, "read ATTACHED"),
     (Io, 1, "volume detach ATTACHED"),
-    (Io, 1, "volume attach ATTACHED --node k1|NODE --transport socket --force"),
+    (Io, 1, "volume attach ATTACHED --node k1|NODE --transport {transport} --force"),
+    (Sectors, 1, "write-sectors ATTACHED OFFSET 1|3|7|9|100"),
+    (Sharing, 3, "volume attach DETACHED --node k1 --transport {transport} --shared; volume attach VOLUME --node NODE --transport {transport} --shared"),
+    (Sharing, 1, "volume attach VOLUME --node k1|NODE --transport {transport} --shared"),
+    (Sharing, 1, "volume detach ATTACHED --node k1"),
     (Volumes, 2, "volume create NEW 4Mi|8Mi --replicas 1|2|3 -|--sector-size&512 --if-exists fail"),
     (Volumes, 1, "volume import NEW {dir}/image --replicas 2|3 -|--checksums&off"),
     (Volumes, 2, "volume delete DETACHED -|--snapshots|--keep-snapshots"),
@@ -146,6 +201,21 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (SnapshotDamage, 1, "damage-table|remove-table|remove-table SNAPSHOT HOLDER"),
     (LostSectors, 1, "lose HELD OFFSET"),
     (PackDamage, 1, "damage-pack BACKUP"),
+    (Overload, 1, "saturate disks"),
+    (Network, 1, "saturate links"),
+    (Network, 3, "isolate HOLDER|HOLDER|NODE|k1 all|control|data"),
+    (Remote, 1, "cut-remote"),
+    (Disks, 1, "break-disk HOLDER"),
+    (Power, 2, "cut-power HOLDER"),
+    (Power, 2, "write ATTACHED OFFSET 64; cut-power HOLDER; heal HOLDER"),
+    (Power, 1, "write ATTACHED OFFSET 64; flush VOLUME; cut-power s1 s2 s3"),
+    (Power, 1, "write ATTACHED OFFSET 64; cut-power s1 s2 s3"),
+    (Reinstalls, 1, "reinstall HOLDER"),
+    (Reinstalls, 1, "fail-pool HOLDER; reinstall HOLDER"),
+    (Catalogue, 1, "save-catalogue; COMMAND; restore-catalogue"),
+    (Catalogue, 1, "save-catalogue"),
+    (Catalogue, 2, "restore-catalogue"),
+    (ThinPools, 1, "grow-disk NODE; sleep 2; pool extend sp01 --node NODE"),
 ];
 
 /// What often follows an operation for a few steps, whichever features the run has. Both are given by the start of their
@@ -153,11 +223,15 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
 #[rustfmt::skip]
 pub(super) const REACTIONS: &[(&str, &[&str])] = &[
     ("truncate|remove ATTACHED", &["kill|stop HOLDER", "kill|stop HOLDER", "replica remove", "volume set VOLUME --replicas 1"]),
-    ("kill|stop HOLDER", &["write", "snapshot create VOLUME@NAME"]),
-    ("fail-pool", &["write", "replica remove", "volume set VOLUME --replicas 1"]),
-    ("fill-pool", &["write", "snapshot create VOLUME@NAME"]),
+    ("kill|stop HOLDER", &["write ATTACHED OFFSET 1|", "snapshot create VOLUME@NAME", "volume detach ATTACHED; snapshot rollback"]),
+    ("fail-pool", &["write ATTACHED OFFSET 1|", "replica remove", "volume set VOLUME --replicas 1"]),
+    ("isolate", &["write ATTACHED OFFSET 1|", "snapshot create VOLUME@NAME", "volume attach ATTACHED"]),
+    ("break-disk", &["write ATTACHED OFFSET 1|", "snapshot create VOLUME@NAME", "replica remove"]),
+    ("cut-remote", &["backup create", "backup delete"]),
+    ("volume attach DETACHED", &["write ATTACHED OFFSET 1|", "read"]),
+    ("fill-pool", &["write ATTACHED OFFSET 1|", "snapshot create VOLUME@NAME"]),
     ("damage VOLUME", &["volume scrub VOLUME --wait -|"]),
-    ("damage SNAPSHOT", &["volume scrub VOLUME --wait -|", "volume create NEW --from-snapshot", "backup create"]),
+    ("damage SNAPSHOT", &["volume scrub VOLUME --wait -|", "volume create NEW --from-snapshot", "backup create", "kill|stop HOLDER"]),
     ("damage-table|remove-table", &["damage SNAPSHOT"]),
     ("damage-pack", &["backup verify"]),
     ("lose", &["schedule run"]),
@@ -179,11 +253,10 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("they concern access and notification, and touch no data", &[
         "tenant", "token", "oidc", "session", "webhook", "remote grant", "remote revoke", "controller rotate-authority",
     ]),
-    ("they give up data by design; see the suite `catalogue`", &["controller restore", "volume adopt"]),
+    ("the step `restore-catalogue` runs them", &["controller restore", "volume adopt"]),
     ("every run has one remote from its start to its end", &["remote create", "remote delete"]),
     ("it needs a job that outlasts a step; see the suite `backups`", &["backup cancel"]),
-    ("the model has no keys; see the suite `encryption`", &["volume rekey"]),
-    ("it needs a thin pool and another disk; see the suite `kernel`", &["pool extend"]),
+    ("a run has one key; see the suite `encryption`", &["volume rekey"]),
     ("they need two builds; see the suite `upgrade`", &["engine"]),
     ("they need a kernel with a SCSI or NVMe target; see the suite `kernel`", &["target"]),
     ("the runs with two sites draw them", &["mirror"]),

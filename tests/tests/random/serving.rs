@@ -2,8 +2,8 @@
 //!
 //! Each request of a step is held to that. So is a writer on a volume of its own, which runs through every step.
 
-use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, Weak};
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,12 @@ use stor_api::objects::{Replica, ReplicaState, Volume};
 use stor_host::lock;
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::CLIENT;
+use stor_tests::medium::{Medium, VolumeHandle};
+use stor_tests::nbd::Failure;
 use stor_tests::wait;
-use stor_transport::nbd::client::{Client, Failure};
 
-use super::io::SECTOR;
-use super::verdicts::{Outcome, STALLED, WRONG_BYTE};
+use super::io::BLOCK_BYTES;
+use super::verdicts::{STALLED, WRONG_BYTE};
 use super::world::World;
 
 /// The volume of the writer. The other steps and the model leave it alone.
@@ -24,9 +25,7 @@ pub(super) const STEADY_VOLUME: &str = "steady";
 const SLOTS: usize = 61;
 const WRITE_INTERVAL: Duration = Duration::from_millis(25);
 /// A wait for I/O looks at the cluster this often, to see whether it still has to serve.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-
-pub(super) type Connection = Client<UnixStream>;
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the writer has seen. It ends when this is dropped.
 #[derive(Debug, Default)]
@@ -39,30 +38,18 @@ pub(super) struct Progress {
     was_owed: bool,
 }
 
-fn socket_of(volume: &Volume) -> Option<&str> {
-    let mut attachments = volume.attachments.iter();
-    attachments.find_map(|one| Some(one.nbd_uri.split_once("?socket=")?.1))
-}
-
-fn connect(socket: &str, name: &str, timeout: Option<Duration>) -> Option<Connection> {
-    let stream = UnixStream::connect(socket).ok()?;
-    stream.set_read_timeout(timeout).ok()?;
-    stream.set_write_timeout(timeout).ok()?;
-    Client::negotiate(stream, name).ok()
-}
-
 /// Writes one block after the other, and reads the oldest. It has no timeout, so no request overtakes another.
-fn keep_writing(socket: &str, progress: &Weak<Mutex<Progress>>) {
+fn keep_writing(medium: &Medium, interval: Duration, progress: &Weak<Mutex<Progress>>) {
     // The last acknowledged write of each slot, and the last one that was sent.
     let (mut slots, mut connection, mut bytes) = ([(0, 0); SLOTS], None, [0; BLOCK]);
     for (number, slot) in (1..).zip((0..SLOTS).cycle()) {
-        thread::sleep(WRITE_INTERVAL);
-        connection = connection.or_else(|| connect(socket, STEADY_VOLUME, None));
+        thread::sleep(interval);
+        connection = connection.or_else(|| medium.open().ok());
         let (allowed, index) = (slots[slot].0..=slots[slot].1, slot as u64);
         let result = connection.as_mut().map(|client| {
-            client.read(index * SECTOR, &mut bytes)?;
+            client.read(index * BLOCK_BYTES, &mut bytes)?;
             slots[slot].1 = number;
-            client.write(index * SECTOR, &block::fill(index, number))
+            client.write(index * BLOCK_BYTES, &block::fill(index, number))
         });
         let Some(progress) = progress.upgrade() else {
             return;
@@ -84,30 +71,52 @@ fn keep_writing(socket: &str, progress: &Weak<Mutex<Progress>>) {
 }
 
 impl World {
+    /// Creates and attaches a volume for a client that runs beside the steps, unless it exists.
+    pub(super) fn provide_unmodelled(&mut self, name: &str, size: &str) -> anyhow::Result<Option<Medium>> {
+        if self.listed(name).is_none() {
+            self.site
+                .storctl(&format!("volume create {name} {size} --replicas 2"))?;
+            let transport = &self.site.transport;
+            self.site.storctl(&format!(
+                "volume attach {name} --node {CLIENT} --transport {transport}"
+            ))?;
+            self.observe()?;
+        }
+        Ok(self.medium(name).filter(|_| self.must_serve(name)))
+    }
+
     /// The step `steady`.
     pub(super) fn start_writer(&mut self) -> anyhow::Result<()> {
-        for command in [
-            format!("volume create {STEADY_VOLUME} 4Mi --replicas 2"),
-            format!("volume attach {STEADY_VOLUME} --node {CLIENT} --transport socket"),
-        ] {
-            let answer = self.site.storctl(&command)?;
-            ensure!(answer.outcome == Outcome::Done, "{}", answer.stderr);
-        }
-        self.observe()?;
-        let socket = self.listed(STEADY_VOLUME).and_then(socket_of);
-        let socket = socket.context("the writer's volume has no socket")?.to_owned();
+        let medium = self.provide_unmodelled(STEADY_VOLUME, "4Mi")?;
+        let medium = medium.context("the writer's volume does not serve")?;
         let progress = Arc::downgrade(self.writer.insert(Arc::default()));
-        thread::spawn(move || keep_writing(&socket, &progress));
+        let interval = WRITE_INTERVAL * self.site.slowness();
+        thread::spawn(move || keep_writing(&medium, interval, &progress));
         Ok(())
     }
 
-    fn listed(&self, name: &str) -> Option<&Volume> {
-        let steady = self.view.steady.as_ref().filter(|_| name == STEADY_VOLUME);
-        steady.or(self.view.volume(name)).map(|one| &one.volume)
+    /// One of the attachments of a volume. The steps take turns among those of a shared one.
+    pub(super) fn medium(&self, name: &str) -> Option<Medium> {
+        let attachments = &self.listed(name)?.attachments;
+        Medium::of(&attachments[self.steps.len().checked_rem(attachments.len())?])
+    }
+
+    /// Whether an earlier write may still be executed after the next request.
+    pub(super) fn may_be_overtaken(&self, name: &str) -> bool {
+        self.listed(name).is_some_and(|volume| {
+            let is_pending =
+                |(id, request): &(String, thread::JoinHandle<()>)| *id == volume.id && !request.is_finished();
+            self.unanswered.iter().any(is_pending) || self.is_busy && volume.attachments.len() > 1
+        })
+    }
+
+    pub(super) fn listed(&self, name: &str) -> Option<&Volume> {
+        let all = self.view.unmodelled.iter().chain(&self.view.volumes);
+        all.map(|one| &one.volume).find(|one| one.name == name)
     }
 
     /// Whether the test has left alone a replica that is in sync.
-    fn is_reliable(&self, volume: &Volume, replica: &Replica) -> bool {
+    pub(super) fn is_reliable(&self, volume: &Volume, replica: &Replica) -> bool {
         replica.in_sync
             && replica.state != ReplicaState::Deleting
             && !self.is_faulty(&replica.node)
@@ -130,7 +139,8 @@ impl World {
         let reliable = volume.replicas.iter().filter(|one| self.is_reliable(volume, one));
         2 * working > controllers.len()
             && reliable.count() >= volume.min_in_sync.into()
-            && socket_of(volume).is_some()
+            && self.medium(name).is_some()
+            && !self.lost_caches.contains(&volume.id)
             && !self.is_faulty(name)
             && volume.attachments.iter().all(|one| !self.is_faulty(&one.node))
     }
@@ -148,20 +158,42 @@ impl World {
         Ok(true)
     }
 
-    /// Sends requests, again and again while the volume must serve. Returns `None` if none could be sent.
-    pub(super) fn request<T>(
+    /// Lets `send` make its requests in a thread, because those to a device cannot be cancelled. Stops waiting for it
+    /// once the volume need not serve. Returns `None` if the volume cannot be opened.
+    fn attempt<T: Send + 'static>(
         &mut self,
         name: &str,
-        mut send: impl FnMut(&mut Self, &mut Connection) -> Result<T, Failure>,
+        start: Instant,
+        send: impl FnOnce(&mut VolumeHandle) -> Result<T, Failure> + Send + 'static,
+    ) -> anyhow::Result<Option<Result<T, Failure>>> {
+        let (Some(medium), Some(id)) = (self.medium(name), self.id_of(name)) else {
+            return Ok(None);
+        };
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let request = thread::spawn(move || {
+            let result = medium.open().ok().map(|mut handle| send(&mut handle));
+            _ = sender.send(result);
+        });
+        loop {
+            if let Ok(result) = receiver.recv_timeout(LOOK_INTERVAL * self.site.slowness()) {
+                return Ok(result);
+            }
+            if !self.waits_for(name, start)? && start.elapsed() > self.site.patience {
+                self.unanswered.push((id, request));
+                return Ok(Some(Err(Failure::Lost(ErrorKind::TimedOut.into()))));
+            }
+        }
+    }
+
+    /// Sends requests, again and again while the volume must serve. Returns `None` if none could be sent.
+    pub(super) fn request<T: Send + 'static>(
+        &mut self,
+        name: &str,
+        send: impl FnOnce(&mut VolumeHandle) -> Result<T, Failure> + Clone + Send + 'static,
     ) -> anyhow::Result<Option<Result<T, Failure>>> {
         let (start, mut result) = (Instant::now(), None);
         loop {
-            let socket = self.listed(name).and_then(socket_of);
-            if let Some(mut client) =
-                socket.and_then(|socket| connect(socket, name, Some(self.site.patience)))
-            {
-                result = Some(send(self, &mut client));
-            }
+            result = self.attempt(name, start, send.clone())?.or(result);
             match &result {
                 Some(Ok(_)) => return Ok(result),
                 Some(Err(Failure::Rejected(error))) => {
@@ -188,12 +220,13 @@ impl World {
         let (mut is_owed, mut looked) = (self.must_serve(STEADY_VOLUME), start);
         while is_owed && lock(&progress).rounds < goal {
             thread::sleep(WRITE_INTERVAL / 2);
-            if looked.elapsed() > LOOK_INTERVAL {
+            if looked.elapsed() > LOOK_INTERVAL * self.site.slowness() {
                 is_owed = self.waits_for(STEADY_VOLUME, start)?;
                 looked = Instant::now();
             }
         }
         let mut progress = lock(&progress);
+        // A device that has lost a write fails, so this holds after a power cut too.
         if let Some(block) = &progress.wrong_block {
             bail!("{WRONG_BYTE}: in the writer's volume, {block}");
         }

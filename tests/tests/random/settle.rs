@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{bail, ensure};
+use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    BackupJob, ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState,
-    SnapshotState, Status,
+    ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState, SnapshotState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
 
+use super::disks::EXTRA_POOL;
 use super::io::EXPORTED;
 use super::model::{Block, Damage, Model};
-use super::serving::STEADY_VOLUME;
-use super::site::{EXTRA_POOL, is_at_rest};
+use super::site::{Site, is_at_rest};
 use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, UNSETTLED};
 use super::world::World;
 
@@ -40,6 +40,7 @@ impl World {
         self.heal(None)?;
         self.check_processes()?;
         self.until(UNSETTLED, Self::lift_restrictions)?;
+        self.detach_failed_devices()?;
         self.until(UNSETTLED, Self::unfinished_jobs)?;
         for (number, one) in self.view.trash.clone().iter().enumerate() {
             let step = format!("volume undelete {} --as undeleted{number}", one.volume.id);
@@ -56,9 +57,13 @@ impl World {
         for name in self.volume_names() {
             self.insist(&format!("volume scrub {name} --wait"))?;
         }
-        self.until(UNSETTLED, Self::health_problem)?;
+        self.until(UNSETTLED, |world| Ok(world.health_problem()))?;
         self.check_files()?;
         self.delete_everything()?;
+        if self.has_restored_catalogue {
+            // The files of the snapshots that a restored catalogue does not know.
+            self.insist("pool check --remove")?;
+        }
         self.until(UNSETTLED, Self::leftover)?;
         (self.model, self.is_degraded, self.is_busy) = (Model::default(), false, false);
         self.damaged_packs.clear();
@@ -68,7 +73,7 @@ impl World {
     }
 
     /// Waits until nothing is pending, and meanwhile does what `status` advises.
-    fn until(
+    pub(super) fn until(
         &mut self,
         invariant: &str,
         mut pending: impl FnMut(&mut Self) -> anyhow::Result<Pending>,
@@ -77,7 +82,7 @@ impl World {
         while let Some(reason) = pending(self)? {
             let checks = self
                 .site
-                .get::<Status>("status")?
+                .ask(Client::status)
                 .map(|status| status.checks)
                 .unwrap_or_default();
             ensure!(
@@ -143,7 +148,7 @@ impl World {
     }
 
     /// Repeats a step until it succeeds.
-    fn insist(&mut self, step: &str) -> anyhow::Result<()> {
+    pub(super) fn insist(&mut self, step: &str) -> anyhow::Result<()> {
         self.until(UNSETTLED, |world| {
             Ok((world.step(step)? != Outcome::Done).then(|| format!("`{step}` does not succeed")))
         })
@@ -169,6 +174,9 @@ impl World {
             steps.extend(node.leaving.map(|_| format!("node undrain {}", node.name)));
             steps.extend(node.cordoned.then(|| format!("node uncordon {}", node.name)));
         }
+        if self.site.is_large {
+            steps.extend(Site::overprovisioning_steps());
+        }
         let mut pending = None;
         for step in steps {
             pending = pending.or((self.step(&step)? != Outcome::Done).then_some(step));
@@ -176,8 +184,33 @@ impl World {
         Ok(pending)
     }
 
+    /// A device that has lost acknowledged writes fails, and its user must attach the volume again.
+    fn detach_failed_devices(&mut self) -> anyhow::Result<()> {
+        let all = self
+            .view
+            .volumes
+            .iter()
+            .chain(&self.view.unmodelled)
+            .map(|one| &one.volume);
+        let failed: Vec<_> = all
+            .filter(|one| self.lost_caches.contains(&one.id))
+            .cloned()
+            .collect();
+        for volume in failed {
+            self.ended_engines.insert(volume.id);
+            for node in volume.attachments.iter().map(|one| &one.node) {
+                self.insist(&format!("volume detach {} --node {node} --force", volume.name))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn unfinished_jobs(&mut self) -> anyhow::Result<Pending> {
-        let (Some(jobs), true) = (self.site.get::<Vec<BackupJob>>("backup jobs")?, self.observe()?) else {
+        let (Some(jobs), true) = (
+            self.site
+                .ask(async |api| api.backup_jobs(&Filter::default()).await),
+            self.observe()?,
+        ) else {
             return Ok(Some("the controllers do not answer".to_owned()));
         };
         let job = jobs
@@ -224,7 +257,7 @@ impl World {
             };
             if volume.volume.attachments.is_empty() {
                 world.step(&format!(
-                    "volume attach {name} --node {CLIENT} --transport socket"
+                    "volume attach {name} --node {CLIENT} --transport {{transport}}"
                 ))?;
             }
             Ok((world.read(name, false)? != Outcome::Done).then(|| format!("{name} cannot be read")))
@@ -238,7 +271,8 @@ impl World {
                 .model
                 .get(&details.volume.id)
                 .indices(|block| !block.is_owed());
-            if let (Some(first), Some(last)) = (indices.first(), indices.last()) {
+            for near in indices.chunk_by(|one, next| next - one < 1024) {
+                let (first, last) = (near[0], near[near.len() - 1]);
                 self.insist(&format!(
                     "write {} {first} {}",
                     details.volume.name,
@@ -287,14 +321,11 @@ impl World {
             .or(snapshot.map(|one| format!("{one:?}")))
     }
 
-    pub(super) fn health_problem(&mut self) -> anyhow::Result<Pending> {
-        let is_healthy = self
-            .site
-            .get::<Status>("status")?
-            .is_some_and(|status| status.health == Health::Ok);
-        Ok(self
-            .passing_state()
-            .or((!is_healthy).then(|| "the cluster is not healthy".to_owned())))
+    pub(super) fn health_problem(&self) -> Pending {
+        let status = self.site.ask(Client::status);
+        let is_healthy = status.is_some_and(|status| status.health == Health::Ok);
+        self.passing_state()
+            .or((!is_healthy).then(|| "the cluster is not healthy".to_owned()))
     }
 
     /// Checks the promise of `HEALTH_OK` after a scrub: each replica that was asked for exists, and is good.
@@ -308,7 +339,7 @@ impl World {
                     "{FALSE_HEALTH}: {object} needs {wanted} replicas, and has {copies:?}"
                 );
                 let owed = content.indices(Block::is_owed);
-                for copy in copies {
+                for copy in copies.iter().filter(|copy| copy.is_visible()) {
                     if let Some(index) = copy.bad_blocks(content, &owed).first() {
                         bail!("{FALSE_HEALTH}: block {index} of {object} is bad in {copy:?}");
                     }
@@ -346,22 +377,21 @@ impl World {
     }
 
     fn leftover(&mut self) -> anyhow::Result<Pending> {
-        let steady = self
-            .site
-            .storctl(&format!("volume describe {STEADY_VOLUME}"))?
-            .json;
         let pools = STORAGE
             .iter()
             .flat_map(|node| [POOL, EXTRA_POOL].map(|pool| self.site.pool(node, pool)));
-        let mut files = Vec::new();
+        let mut files = self.site.thin_volumes()?;
         pools
-            .chain([self.site.remote()])
+            .chain([self.site.remote.dir().to_owned()])
             .for_each(|dir| list_files(&dir, &mut files));
-        let may_stay = ["stor-pool.json", "stor-repository.json", "index.json"]
-            .into_iter()
-            .chain(steady["id"].as_str());
-        let may_stay: Vec<_> = may_stay.collect();
-        files.retain(|path| !may_stay.iter().any(|name| path.iter().any(|part| part == *name)));
+        let ids = self.view.unmodelled.iter().map(|one| one.volume.id.as_str());
+        // The name of a thin volume has the ID without its hyphens.
+        let may_stay = ids.chain(["stor-pool.json", "stor-repository.json", "index.json"]);
+        let may_stay: Vec<_> = may_stay.map(|name| name.replace('-', "")).collect();
+        files.retain(|path| {
+            let path = path.to_string_lossy().replace('-', "");
+            !may_stay.iter().any(|name| path.contains(name))
+        });
         let is_empty = files.is_empty() && self.view.volumes.is_empty() && self.view.backups.is_empty();
         Ok((!is_empty).then(|| {
             format!(

@@ -1,30 +1,58 @@
-//! One cluster as its operator sees it: through `storctl -o json`, so that any release can be tested.
+//! One cluster as its operator sees it: through `storctl -o json` and the API, so that any release can be tested.
 
 use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use stor_api::client::{Client, Error};
 use stor_api::objects::{Backup, ReplicaState, Snapshot, SnapshotState, VolumeDetails, VolumeState};
-use stor_tests::cluster::{self, Cluster, POOL, STORAGE, Setup};
-use stor_tests::{reflink, wait};
+use stor_encryption::{Cipher, DataKey, Passphrase};
+use stor_tests::cluster::{self, CLIENT, Cluster, POOL, STORAGE, Setup};
+use stor_tests::wait;
 
-use super::verdicts::Outcome;
+use super::disks::{self, DISK_BYTES, LARGE_DISK_BYTES, MappedDisk};
+use super::remote::Remote;
+use super::verdicts::{NOT_DONE, Outcome};
 
-/// The smallest size of XFS is 300 MiB.
-pub(super) const DISK_BYTES: u64 = 400 << 20;
-/// The pool that steps may add to a node.
-pub(super) const EXTRA_POOL: &str = "extra";
+/// The file in the cluster's directory with the key of all encrypted volumes. Every node has a copy.
+pub(super) const KEY: &str = "key";
+const PASSPHRASE: &[u8] = b"the key of the random operations";
 const TIMEOUTS: &str = "resync-backoff=1,failed-clone-retention=5,transfer-lease=10";
 
 pub(super) struct Site {
     pub cluster: Cluster,
+    pub remote: Remote,
+    pub mapped_disks: Vec<MappedDisk>,
+    /// The pools have room for volumes of terabytes, and are too large to fill.
+    pub is_large: bool,
+    /// What `{transport}` stands for in a step.
+    pub transport: String,
     /// The `--timeout` of each command.
     pub patience: Duration,
+}
+
+/// The cipher of a volume, if it is encrypted.
+pub(super) fn cipher_of(volume: &VolumeDetails) -> anyhow::Result<Option<Arc<Cipher>>> {
+    let Some(wrapped) = &volume.wrapped_key else {
+        return Ok(None);
+    };
+    let key = DataKey::unwrap(wrapped, &Passphrase::new(PASSPHRASE)?)?;
+    Ok(Some(Arc::new(Cipher::new(&key, volume.sector_size))))
+}
+
+/// The transport of the cluster that the first step of a run describes.
+pub(super) fn transport_of(step: &str) -> &str {
+    step.split(' ')
+        .find(|word| ["nbd", "ublk"].contains(word))
+        .unwrap_or("socket")
 }
 
 pub(super) struct Answer {
@@ -41,8 +69,8 @@ pub(super) struct View {
     pub backups: Vec<Backup>,
     /// The volumes in the trash that have given up their names.
     pub trash: Vec<VolumeDetails>,
-    /// The volume of the writer.
-    pub steady: Option<VolumeDetails>,
+    /// The volumes of the writer and of the overload, which the model does not have.
+    pub unmodelled: Vec<VolumeDetails>,
     /// The backups come from this listing, and not from an earlier one.
     pub has_listed_backups: bool,
 }
@@ -103,53 +131,83 @@ pub(super) fn is_at_rest(details: &VolumeDetails) -> bool {
 }
 
 impl Site {
-    /// Starts the cluster of a step such as `cluster 1 xfs ext4 xfs`: the number of controllers, and the file system
-    /// of each storage node. It has the remote `r`.
+    /// Starts the cluster of a step such as `cluster 1 xfs ext4 xfs s3`: the number of controllers, the pool of each
+    /// storage node, and options. It has the remote `r`.
     pub(super) fn start(step: &str) -> anyhow::Result<Self> {
-        let (setup, file_systems) = match step.split(' ').collect::<Vec<_>>()[..] {
-            ["cluster", "1", a, b, c] => (Setup::ONE_CONTROLLER, [a, b, c]),
-            ["cluster", "3", a, b, c] => (Setup::THREE_CONTROLLERS, [a, b, c]),
+        let words: Vec<_> = step.split(' ').collect();
+        let (setup, pools, options) = match words[..] {
+            ["cluster", "1", a, b, c, ref options @ ..] => (Setup::ONE_CONTROLLER, [a, b, c], options),
+            ["cluster", "3", a, b, c, ref options @ ..] => (Setup::THREE_CONTROLLERS, [a, b, c], options),
             _ => bail!("the first step must be like `cluster 1 xfs ext4 xfs`, not `{step}`"),
         };
-        let cluster = Cluster::start_prepared(setup.with_timeouts(TIMEOUTS), |dir| {
-            for (node, name) in STORAGE.into_iter().zip(file_systems) {
-                fs::create_dir_all(dir.join(node).join(EXTRA_POOL))?;
-                fs::create_dir(dir.join(node).join("pool"))?;
-                let kind = match name {
-                    "xfs" => reflink::XFS,
-                    "ext4" => reflink::EXT4,
-                    _ => bail!("the file system `{name}` is neither xfs nor ext4"),
-                };
-                kind.mount_with_size(&dir.join(node).join("pool"), DISK_BYTES)?;
-            }
-            Ok(())
-        })?;
-        let remote = cluster.scratch().join("remote");
-        Self::with_remote(cluster, &remote)
+        let is_large = options.first() == Some(&"large");
+        let options = &options[usize::from(is_large)..];
+        ensure!(
+            matches!(
+                (words[1], options),
+                (_, [] | ["s3" | "nbd" | "ublk"]) | ("3", ["network"])
+            ),
+            "the pools may be followed by `large`, and by one of `s3`, `nbd`, `ublk` and, with three controllers, `network`"
+        );
+        let bytes = if is_large { LARGE_DISK_BYTES } else { DISK_BYTES };
+        let mut mapped_disks = Vec::new();
+        let prepare = |dir: &Path| disks::create(dir, pools, bytes).map(|disks| mapped_disks = disks);
+        let cluster = match options {
+            ["network"] => Cluster::start_on_machines(setup.with_timeouts(TIMEOUTS), prepare),
+            _ => Cluster::start_prepared(setup.with_timeouts(TIMEOUTS), prepare),
+        }?;
+        let remote = match options {
+            ["s3"] => Remote::bucket(cluster.scratch().join("credentials"))?,
+            _ => Remote::directory(&cluster.scratch().join("remote")),
+        };
+        let site = Self {
+            mapped_disks,
+            is_large,
+            transport: transport_of(step).to_owned(),
+            ..Self::with_remote(cluster, remote)?
+        };
+        site.create_thin_pools()?;
+        for line in Self::overprovisioning_steps().iter().filter(|_| is_large) {
+            site.cluster.storctl_line(line)?;
+        }
+        let nodes = STORAGE.iter().chain([&CLIENT]);
+        for dir in nodes
+            .map(|node| site.cluster.dir().join(node).join("keys"))
+            .chain([site.cluster.scratch()])
+        {
+            fs::create_dir_all(&dir)?;
+            File::options()
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(dir.join(KEY))?
+                .write_all(PASSPHRASE)?;
+        }
+        Ok(site)
     }
 
     /// Gives a cluster the remote `r`.
-    pub(super) fn with_remote(cluster: Cluster, remote: &Path) -> anyhow::Result<Self> {
+    pub(super) fn with_remote(cluster: Cluster, remote: Remote) -> anyhow::Result<Self> {
         let site = Self {
             cluster,
+            remote,
+            mapped_disks: Vec::new(),
+            is_large: false,
+            transport: transport_of("").to_owned(),
             patience: wait::LONG,
         };
-        let answer = site.storctl(&format!("remote create r file://{}", remote.display()))?;
+        let answer = site.storctl(&format!("remote create r {}", site.remote.location_for_cluster()))?;
         ensure!(answer.outcome == Outcome::Done, "{}", answer.stderr);
         Ok(site)
     }
 
-    pub(super) fn remote(&self) -> PathBuf {
-        self.file("remote")
+    /// How many times as long things take. A guest has one CPU, and slow system calls.
+    pub(super) fn slowness(&self) -> u32 {
+        if self.is_thin(POOL) { 3 } else { 1 }
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.cluster.scratch().join(name)
-    }
-
-    pub(super) fn pool(&self, node: &str, pool: &str) -> PathBuf {
-        let directory = if pool == POOL { "pool" } else { pool };
-        self.cluster.dir().join(node).join(directory)
     }
 
     /// Whether the release under test has a command.
@@ -182,7 +240,7 @@ impl Site {
         // A job or a transfer may outlast `--timeout`.
         let (start, limit) = (Instant::now(), delay.unwrap_or(3 * self.patience));
         while child.try_wait()?.is_none() && start.elapsed() < limit {
-            thread::sleep(Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(10) * self.slowness());
         }
         child.kill()?;
         let status = child.wait()?.code();
@@ -198,11 +256,23 @@ impl Site {
             None if start.elapsed() >= limit => Outcome::Unknown,
             _ => bail!("`{line}` ended with {status:?}: {stderr}"),
         };
+        ensure!(
+            status.is_none_or(|status| status == 0)
+                || stderr.is_empty()
+                || serde_json::from_str::<Value>(&stderr).is_ok(),
+            "{NOT_DONE}: the error of `{line}` is not one JSON document: {stderr}"
+        );
         Ok(Answer {
             outcome,
             json: serde_json::from_slice(&fs::read(stdout)?).unwrap_or_default(),
             stderr: stderr.split_whitespace().collect::<Vec<_>>().join(" "),
         })
+    }
+
+    /// Reads from the API, which is much cheaper than starting `storctl`. Returns `None` if the cluster does not answer.
+    pub(super) fn ask<T>(&self, call: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> Option<T> {
+        let call = async { tokio::time::timeout(self.patience, call(self.cluster.client())).await };
+        self.cluster.run(call).ok()?.ok()
     }
 
     /// Returns `None` if the cluster does not answer.

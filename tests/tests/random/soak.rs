@@ -9,7 +9,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::volume::Volume;
 
-use super::draw::Draw;
+use super::draw::{Draw, Place};
 use super::serving::STEADY_VOLUME;
 use super::verdicts::LEAK;
 use super::world::World;
@@ -36,7 +36,7 @@ pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow
     world.step(&format!("wait volume {STEADY_VOLUME} --for state=healthy"))?;
     let (start, mut samples) = (Instant::now(), Vec::new());
     for seed in first_seed.. {
-        super::operate(world, Draw::new(seed, false))?;
+        super::operate(world, Draw::new(seed, Place::Soak))?;
         let sample = measure(world)?;
         println!("{} s, seed {seed}: {sample:?}", start.elapsed().as_secs());
         samples.push(sample);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 // The message of a violation starts with its invariant.
 pub(super) const WRONG_BYTE: &str = "1 (no wrong byte)";
 pub(super) const LOST: &str = "2 (nothing recoverable is lost)";
@@ -32,7 +34,7 @@ pub(super) fn invariant(error: &anyhow::Error) -> Option<&'static str> {
 }
 
 /// A risk that release 0.3.0 already documents. All but the last excuse only blocks that the test has damaged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Risk {
     /// A node crashed with dirty regions, or its pool failed, and no scrub has completed since.
     Unconfirmed,
@@ -74,7 +76,7 @@ fn every_excuse_is_a_documented_risk() {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Outcome {
     Done,
     /// Stor refused the command, or the test found nothing to apply the step to.
@@ -85,19 +87,19 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Summary {
     /// By operation, how often it had each outcome.
-    pub outcomes: BTreeMap<&'static str, BTreeMap<Outcome, u64>>,
+    pub outcomes: BTreeMap<String, BTreeMap<Outcome, u64>>,
     /// How often each risk has excused a block or a wait.
     pub excused: BTreeMap<Risk, u64>,
 }
 
 impl Summary {
-    pub(super) fn count(&mut self, operation: &'static str, outcome: Outcome, times: u64) {
+    pub(super) fn count(&mut self, operation: &str, outcome: Outcome, times: u64) {
         *self
             .outcomes
-            .entry(operation)
+            .entry(operation.to_owned())
             .or_default()
             .entry(outcome)
             .or_default() += times;

@@ -1,19 +1,24 @@
 //! A site together with its model: runs one step, and keeps the model in line with what the cluster lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Write as _;
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use stor_api::objects::{Backup, ChecksumState, Health, Snapshot, SnapshotState, Status, VolumeDetails};
+use stor_api::client::{Client, Filter};
+use stor_api::objects::{Backup, ChecksumState, Health, SnapshotState, VolumeDetails};
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::wait;
 
+use super::catalogue::SavedCatalogue;
 use super::faults::Fault;
-use super::model::{Content, Key, Loss, Model};
+use super::model::{Content, Key, Loss, Model, sectors_of};
+use super::overload::{BUSY_VOLUME, Overload};
 use super::serving::{Progress, STEADY_VOLUME};
-use super::site::{Site, View};
+use super::site::{Site, View, cipher_of};
 use super::verdicts::{FALSE_HEALTH, LOST, NOT_DONE, Outcome, Risk, Summary};
 
 /// The start of the names of all schedules, and thus of their snapshots and backups.
@@ -22,7 +27,11 @@ pub(super) const SCHEDULED: &str = "auto-";
 const PATIENCE: Duration = Duration::from_secs(12);
 const PATIENCE_UNDER_FAULTS: Duration = Duration::from_secs(4);
 
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the run")]
 pub(super) struct World {
+    /// The clients come first, so that they close their device before the cluster ends.
+    pub writer: Option<Arc<Mutex<Progress>>>,
+    pub overload: Option<Overload>,
     pub site: Site,
     pub view: View,
     pub model: Model,
@@ -37,7 +46,12 @@ pub(super) struct World {
     pub has_lost_storage: bool,
     /// The IDs of the volumes whose engines a step has ended.
     pub ended_engines: BTreeSet<String>,
-    pub writer: Option<Arc<Mutex<Progress>>>,
+    /// The IDs of the volumes that may have lost unflushed writes. Their devices may fail until they are detached.
+    pub lost_caches: BTreeSet<String>,
+    /// The requests that the steps no longer wait for, each with the ID of its volume.
+    pub unanswered: Vec<(String, JoinHandle<()>)>,
+    pub saved_catalogue: Option<SavedCatalogue>,
+    pub has_restored_catalogue: bool,
     /// The cluster has not yet recovered from the fault of a process, a pool or a whole file.
     pub is_degraded: bool,
     /// The cluster was at rest after the previous step.
@@ -49,7 +63,8 @@ pub(super) struct World {
     /// The depth of steps that other steps run. Those are not recorded.
     depth: usize,
     start: Instant,
-    pub log: Vec<String>,
+    /// The steps and their results, among the logs of the cluster.
+    log: File,
 }
 
 /// The key of a backup in [`Model::kept`].
@@ -72,14 +87,20 @@ fn check_spelling(step: &str) -> anyhow::Result<()> {
             node,
             ..,
         ]
-        | ["fail-pool" | "fill-pool", node] => {
+        | [
+            "fail-pool" | "fill-pool" | "break-disk" | "grow-disk" | "cut-power" | "reinstall",
+            node,
+            ..,
+        ] => {
             ensure!(STORAGE.contains(&node), "`{node}` is no storage node");
         }
-        ["kill" | "stop" | "freeze" | "shift-clock", daemon, ..] => ensure!(
+        ["kill" | "stop" | "freeze" | "shift-clock" | "isolate", daemon, ..] => ensure!(
             STORAGE.contains(&daemon) || [CLIENT, "c1", "c2", "c3"].contains(&daemon),
             "`{daemon}` is no daemon"
         ),
-        ["write" | "discard", _, _, "0"] => bail!("the number of blocks must be at least 1"),
+        ["write" | "write-sectors" | "discard", _, _, "0"] => {
+            bail!("the number of blocks must be at least 1")
+        }
         _ => {}
     }
     Ok(())
@@ -87,8 +108,10 @@ fn check_spelling(step: &str) -> anyhow::Result<()> {
 
 impl World {
     pub(super) fn start(step: &str) -> anyhow::Result<Self> {
+        let site = Site::start(step)?;
         Ok(Self {
-            site: Site::start(step)?,
+            log: File::create(site.cluster.dir().join("log/steps.log"))?,
+            site,
             view: View::default(),
             model: Model::default(),
             summary: Summary::default(),
@@ -98,13 +121,17 @@ impl World {
             has_lost_storage: false,
             ended_engines: BTreeSet::new(),
             writer: None,
+            lost_caches: BTreeSet::new(),
+            unanswered: Vec::new(),
+            overload: None,
+            saved_catalogue: None,
+            has_restored_catalogue: false,
             is_degraded: false,
             was_at_rest: false,
             is_busy: false,
             steps: vec![step.to_owned()],
             depth: 0,
             start: Instant::now(),
-            log: Vec::new(),
         })
     }
 
@@ -114,7 +141,9 @@ impl World {
 
     pub(super) fn note(&mut self, text: &str) {
         let (time, indent) = (self.start.elapsed().as_secs_f32(), "  ".repeat(self.depth));
-        self.log.push(format!("{time:6.1} {indent}{text}"));
+        _ = self
+            .log
+            .write_all(format!("{time:6.1} {indent}{text}\n").as_bytes());
     }
 
     pub(super) fn step(&mut self, step: &str) -> anyhow::Result<Outcome> {
@@ -125,7 +154,8 @@ impl World {
                 PATIENCE
             } else {
                 PATIENCE_UNDER_FAULTS
-            };
+            } * self.site.slowness();
+            self.unanswered.retain(|(_, request)| !request.is_finished());
         }
         self.depth += 1;
         let outcome = self.dispatch(step).with_context(|| format!("in `{step}`"));
@@ -150,11 +180,17 @@ impl World {
         };
         let words: Vec<&str> = line.split(' ').collect();
         let is_applied = match words[..] {
-            ["write", volume, first, count] => {
-                return self.write(volume, first.parse()?, count.parse()?, false);
-            }
-            ["discard", volume, first, count] => {
-                return self.write(volume, first.parse()?, count.parse()?, true);
+            [
+                verb @ ("write" | "discard" | "write-sectors"),
+                volume,
+                first,
+                count,
+            ] => {
+                let range = first.parse()?..first.parse::<u64>()? + count.parse::<u64>()?;
+                return match verb {
+                    "write-sectors" => self.write_sectors(volume, &range),
+                    _ => self.write(volume, &sectors_of(range), verb == "discard"),
+                };
             }
             ["flush", volume] => return self.flush(volume),
             ["read", volume] => return self.read(volume, true),
@@ -169,9 +205,17 @@ impl World {
             ] => self.harm_file(harm, object, node)?,
             ["damage-pack", backup] => self.damage_pack(backup),
             [
-                fault @ ("kill" | "stop" | "freeze" | "fail-pool" | "fill-pool"),
+                fault @ ("kill" | "stop" | "freeze" | "fail-pool" | "fill-pool" | "break-disk"),
                 daemon,
             ] => self.begin(fault, daemon)?,
+            ["cut-power", ..] => self.cut_power(&words[1..])?,
+            ["isolate", daemon, traffic] => self.isolate(daemon, traffic)?,
+            ["cut-remote"] => self.cut_remote(),
+            ["reinstall", node] => self.reinstall(node)?,
+            ["saturate", what @ ("disks" | "links")] => self.saturate(what)?,
+            ["grow-disk", node] => self.site.grow_disk(node)?,
+            ["save-catalogue"] => self.save_catalogue()?,
+            ["restore-catalogue"] => self.restore_catalogue()?,
             [fault @ ("kill-engine" | "freeze-engine"), volume] => self.strike_engine(fault, volume),
             ["shift-clock", daemon, seconds] => self.shift_clock(daemon, seconds.parse()?)?,
             ["heal"] => self.heal(None)?,
@@ -213,6 +257,7 @@ impl World {
                     n,
                     self.view.backups_of(volume).map(|one| &one.name).collect(),
                 ),
+                _ if word == "{transport}" => return Some(self.site.transport.clone()),
                 _ => return Some(word.replace("{dir}", &self.site.cluster.scratch().to_string_lossy())),
             };
             let index = number.parse::<usize>().ok()?.checked_rem(names.len())?;
@@ -229,30 +274,31 @@ impl World {
     /// Lists the cluster's objects. Returns false if it does not answer.
     pub(super) fn observe(&mut self) -> anyhow::Result<bool> {
         // In this order, the volume of each listed snapshot is listed too, and the snapshot of each backup was.
-        let has_backups = self.site.remote().join("backups").exists();
+        let all = Filter::default();
+        let has_backups = self.site.remote.dir().join("backups").exists();
         let backups: Option<Vec<Backup>> = if has_backups {
-            self.site.get("backup list")?
+            self.site.ask(async |api| api.backups("r", &all).await)
         } else {
             Some(Vec::new())
         };
-        let Some(mut snapshots) = self.site.get::<Vec<Snapshot>>("snapshot list")? else {
+        let Some(mut snapshots) = self.site.ask(async |api| api.snapshots(&all).await) else {
             return Ok(false);
         };
-        let Some(mut volumes) = self.site.get::<Vec<VolumeDetails>>("volume list")? else {
+        let Some(mut volumes) = self.site.ask(async |api| api.volumes_with_details(&all).await) else {
             return Ok(false);
         };
         // Earlier releases have no trash.
         let mut trash: Vec<VolumeDetails> = Vec::new();
         if self.steps.iter().any(|step| step.contains("keep-deleted")) {
-            let Some(listed) = self.site.get("volume list --deleted")? else {
+            let Some(listed) = self.site.ask(async |api| api.deleted_volumes(&all).await) else {
                 return Ok(false);
             };
             trash = listed;
             trash.retain(|one| volumes.iter().all(|other| other.volume.id != one.volume.id));
         }
-        let steady = volumes
-            .extract_if(.., |one| one.volume.name == STEADY_VOLUME)
-            .next();
+        let is_unmodelled =
+            |one: &mut VolumeDetails| [STEADY_VOLUME, BUSY_VOLUME].contains(&&*one.volume.name);
+        let unmodelled = volumes.extract_if(.., is_unmodelled).collect();
         snapshots.retain(|one| volumes.iter().any(|volume| volume.volume.name == one.volume));
         snapshots.sort_by(|one, other| one.created.cmp(&other.created));
         let has_listed_backups = backups.is_some();
@@ -263,11 +309,11 @@ impl World {
             snapshots,
             backups,
             trash,
-            steady,
+            unmodelled,
             has_listed_backups,
         };
         let before = std::mem::replace(&mut self.view, view);
-        self.adopt_new_objects();
+        self.adopt_new_objects()?;
         self.excuse_removals(&before);
         // Nobody has watched the replicas of a volume while it was in the trash.
         for (object, id) in self.objects() {
@@ -289,7 +335,7 @@ impl World {
         Ok(true)
     }
 
-    fn adopt_new_objects(&mut self) {
+    fn adopt_new_objects(&mut self) -> anyhow::Result<()> {
         let (model, view) = (&mut self.model, &self.view);
         for details in &view.volumes {
             let (id, name) = (&details.volume.id, &details.volume.name);
@@ -297,6 +343,15 @@ impl World {
                 let requested = model.contents.remove(&Key::Requested(name.clone()));
                 *model.get_mut(id) = requested.unwrap_or_default().copy(self.is_degraded);
                 model.get_mut(id).follows = None;
+            }
+            if model.get(id).cipher.is_none() {
+                model.get_mut(id).cipher = cipher_of(details)?;
+            }
+            if details.volume.attachments.is_empty() {
+                self.lost_caches.remove(id);
+                if !self.is_degraded {
+                    model.flush(id);
+                }
             }
             if details.checksums.state != ChecksumState::On {
                 model.change(id, |content, _| content.open_gap(Risk::NoChecksums));
@@ -329,12 +384,10 @@ impl World {
             .map(|one| &one.volume.id)
             .filter(|_| view.has_listed_backups)
         {
-            let recent = Content {
-                follows: Some(id.clone()),
-                ..model.get(id).clone()
-            };
+            let recent = model.follower_of(id);
             model.contents.insert(Key::Recent(id.clone()), recent);
         }
+        Ok(())
     }
 
     /// Checks that only a command or a schedule deletes something, and that a schedule leaves a lost block's last copy.
@@ -407,7 +460,7 @@ impl World {
             return Ok(());
         }
         wait::that(wait::LONG / 5, &description, || {
-            let status = self.site.get::<Status>("status")?;
+            let status = self.site.ask(Client::status);
             if status.is_none_or(|status| status.health != Health::Ok) || !self.observe()? {
                 return Ok(Ok(()));
             }

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use stor_tests::cluster::{Cluster, Setup};
 use stor_tests::lossy::rng::LossRng;
 
+use super::remote::Remote;
 use super::site::{Answer, Site};
 use super::verdicts::{LOST, Outcome, Summary};
 
@@ -113,7 +114,10 @@ impl Pair {
         };
         let [a, b] = [Cluster::start(setup)?, Cluster::start(setup)?];
         let remote = a.scratch().join("remote");
-        let mut sites = [Site::with_remote(a, &remote)?, Site::with_remote(b, &remote)?];
+        let mut sites = [
+            Site::with_remote(a, Remote::directory(&remote))?,
+            Site::with_remote(b, Remote::directory(&remote))?,
+        ];
         for site in &mut sites {
             site.patience = PATIENCE;
         }
