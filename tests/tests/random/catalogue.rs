@@ -19,6 +19,7 @@ pub(super) struct SavedCatalogue {
     /// The volumes with their names, and the pools.
     objects: BTreeSet<String>,
     snapshots: BTreeSet<String>,
+    was_restored: bool,
 }
 
 impl World {
@@ -37,19 +38,24 @@ impl World {
                 .chain(pools.iter().map(|one| format!("{}/{}", one.node, one.name)))
                 .collect(),
             snapshots: self.view.snapshots.iter().map(|one| one.id.clone()).collect(),
+            was_restored: false,
         }))
+    }
+
+    fn back_up_catalogue(&self) -> anyhow::Result<bool> {
+        let file = self.site.file(BACKUP);
+        _ = fs::remove_file(&file);
+        let answer = self
+            .site
+            .storctl(&format!("controller backup {}", file.display()))?;
+        Ok(answer.outcome == Outcome::Done)
     }
 
     pub(super) fn save_catalogue(&mut self) -> anyhow::Result<bool> {
         let Some(inventory) = self.inventory()? else {
             return Ok(false);
         };
-        let file = self.site.file(BACKUP);
-        _ = fs::remove_file(&file);
-        let answer = self
-            .site
-            .storctl(&format!("controller backup {}", file.display()))?;
-        self.saved_catalogue = (answer.outcome == Outcome::Done).then_some(inventory);
+        self.saved_catalogue = self.back_up_catalogue()?.then_some(inventory);
         Ok(self.saved_catalogue.is_some())
     }
 
@@ -70,13 +76,27 @@ impl World {
         self.model.replicas.clear();
         self.has_restored_catalogue = true;
         self.note_fault();
+        self.replace_controller()?;
+        if self
+            .saved_catalogue
+            .take_if(|saved| std::mem::replace(&mut saved.was_restored, true))
+            .is_some()
+        {
+            // The nodes accept only one restore of a backup.
+            self.until(UNSETTLED, |world| {
+                Ok((!world.back_up_catalogue()?).then(|| "the backup fails".to_owned()))
+            })?;
+            self.replace_controller()?;
+        }
+        self.until(UNSETTLED, Self::unlock_volumes)?;
+        Ok(true)
+    }
 
+    fn replace_controller(&self) -> anyhow::Result<()> {
         let cluster = &self.site.cluster;
         cluster.kill(&[CONTROLLER])?;
-        let (dir, lost) = (
-            cluster.dir().join(CONTROLLER),
-            self.site.file(&format!("lost{}", self.tag())),
-        );
+        let (dir, lost) = (cluster.dir().join(CONTROLLER), self.site.file("lost"));
+        _ = fs::remove_dir_all(&lost);
         fs::rename(&dir, &lost)?;
         let answer = self.site.storctl(&format!(
             "controller restore {} --authority {} --name {CONTROLLER} --dir {} --peer-listen 127.0.0.1:{} --api-listen 127.0.0.1:{}",
@@ -87,9 +107,7 @@ impl World {
             cluster.port(CONTROLLER)?
         ))?;
         ensure!(answer.outcome == Outcome::Done, "{LOST}: {}", answer.stderr);
-        cluster.start_again(&[CONTROLLER])?;
-        self.until(UNSETTLED, Self::unlock_volumes)?;
-        Ok(true)
+        cluster.start_again(&[CONTROLLER])
     }
 
     fn unlock_volumes(&mut self) -> anyhow::Result<Option<String>> {
