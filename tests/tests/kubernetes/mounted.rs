@@ -108,7 +108,8 @@ fn next_pod_works_after_the_storage_has_lost_its_power() -> anyhow::Result<()> {
             STORAGE
                 .iter()
                 .try_for_each(|node| cluster.start_without_cache(node, boot))?;
-            cluster.wait_check("VOLUME_FAILED")?;
+            let remedy = cluster.wait_check("VOLUME_FAILED")?.remedy;
+            ensure!(remedy.contains("delete its pods"), "{remedy}");
             ensure!(sync(&old).is_err(), "the pod got no error for its lost write");
             old.unpublish()?;
             if stages_again {

@@ -3,6 +3,8 @@
 //! A fault that matters needs several steps on one object. So a run enables few features and faults (swarm testing),
 //! stays with one volume, repeats operations, and often follows a fault with something that meets it.
 
+use std::env;
+
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::lossy::rng::LossRng;
 
@@ -20,6 +22,10 @@ const MAKE_ROOM: &str =
     "volume export PEER {dir}/exported --force; volume detach PEER; volume delete PEER --snapshots";
 
 pub(super) type Operation = (Group, u64, &'static str);
+
+fn is_large(start: &Operation) -> bool {
+    start.2.contains("3Ti")
+}
 
 /// Where a run takes place, which decides its faults.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +76,8 @@ impl Draw {
             Place::Soak => SOAK_FAULTS.to_vec(),
             Place::Guest(_) => GUEST_FAULTS.to_vec(),
         };
-        draw.start = draw.of_groups(&[Group::Start]);
+        let may_be_large = place != Place::Soak && env::var_os("STOR_RANDOM_SMALL").is_none();
+        draw.start = draw.among(|one| one.0 == Group::Start && (may_be_large || !is_large(one)));
         let features = [DELETING, FEATURES, FEATURES].map(|groups| draw.pick(groups));
         draw.features.extend(features);
         if matches!(place, Place::Guest(_)) && draw.chance(30) {
@@ -131,11 +138,7 @@ impl Draw {
             &[1, 1, 1, 3]
         };
         let controllers = self.pick(controllers);
-        let large = if self.start.2.contains("3Ti") {
-            " large"
-        } else {
-            ""
-        };
+        let large = if is_large(&self.start) { " large" } else { "" };
         if let Place::Guest(transport) = place {
             return format!("cluster {controllers} thin thin thin{large} {transport}");
         }
@@ -217,7 +220,9 @@ impl Draw {
         self.last = Some(operation);
         let mut template = operation.2.to_owned();
         if template.contains("COMMAND") {
-            let (_, _, command) = self.of_groups(&self.features.clone()[1..]);
+            let mut groups = self.features.clone();
+            groups.retain(|group| FEATURES.contains(group));
+            let (_, _, command) = self.of_groups(&groups);
             template = template.replace("COMMAND", command.split("; ").next().unwrap_or_default());
         } else if FEATURES.contains(&operation.0) && !template.contains("ok-to-stop") && self.chance(4) {
             return self.run(world, &format!("{template} --dry-run")).map(drop);

@@ -8,7 +8,8 @@ use std::{fs, thread};
 use anyhow::{bail, ensure};
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    ChecksumState, Health, NodeDetails, ReplicaState, Schedule, ScrubState, SnapshotCopyState, SnapshotState,
+    Check, ChecksumState, NodeDetails, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopyState,
+    SnapshotState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
@@ -38,6 +39,7 @@ type Pending = Option<String>;
 impl World {
     pub(super) fn settle(&mut self) -> anyhow::Result<()> {
         self.heal(None)?;
+        self.adjust_patience();
         self.check_processes()?;
         self.until(UNSETTLED, Self::lift_restrictions)?;
         self.detach_failed_devices()?;
@@ -198,11 +200,21 @@ impl World {
             .collect();
         for volume in failed {
             self.ended_engines.insert(volume.id);
-            for node in volume.attachments.iter().map(|one| &one.node) {
-                self.insist(&format!("volume detach {} --node {node} --force", volume.name))?;
-            }
+            self.detach_everywhere(&volume.name, " --force")?;
         }
         Ok(())
+    }
+
+    fn detach_everywhere(&mut self, name: &str, options: &str) -> anyhow::Result<()> {
+        self.until(UNSETTLED, |world| {
+            while let Some(attachment) = world.listed(name).and_then(|one| one.attachments.first()) {
+                let step = format!("volume detach {name} --node {}{options}", attachment.node);
+                if world.step(&step)? != Outcome::Done || !world.observe()? {
+                    return Ok(Some(format!("`{step}` does not succeed")));
+                }
+            }
+            Ok(None)
+        })
     }
 
     pub(super) fn unfinished_jobs(&mut self) -> anyhow::Result<Pending> {
@@ -323,7 +335,13 @@ impl World {
 
     pub(super) fn health_problem(&self) -> Pending {
         let status = self.site.ask(Client::status);
-        let is_healthy = status.is_some_and(|status| status.health == Health::Ok);
+        // The extra pool is on this machine's own disk.
+        let is_harmless = |check: &Check| {
+            let is_extra = |object: &String| object.starts_with(&format!("pool/{EXTRA_POOL}/"));
+            check.severity == Severity::Info
+                || check.code == "POOL_FULL" && check.objects.iter().all(is_extra)
+        };
+        let is_healthy = status.is_some_and(|status| status.checks.iter().all(is_harmless));
         self.passing_state()
             .or((!is_healthy).then(|| "the cluster is not healthy".to_owned()))
     }
@@ -352,9 +370,7 @@ impl World {
     fn delete_everything(&mut self) -> anyhow::Result<()> {
         for details in self.view.volumes.clone() {
             let name = &details.volume.name;
-            if !details.volume.attachments.is_empty() {
-                self.insist(&format!("volume detach {name}"))?;
-            }
+            self.detach_everywhere(name, "")?;
             if details.protected {
                 self.insist(&format!("volume set {name} --no-protect"))?;
             }

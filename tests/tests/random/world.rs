@@ -146,15 +146,20 @@ impl World {
             .write_all(format!("{time:6.1} {indent}{text}\n").as_bytes());
     }
 
+    pub(super) fn adjust_patience(&mut self) {
+        let patience = if self.faults.is_empty() {
+            PATIENCE
+        } else {
+            PATIENCE_UNDER_FAULTS
+        };
+        self.site.patience = patience * self.site.slowness();
+    }
+
     pub(super) fn step(&mut self, step: &str) -> anyhow::Result<Outcome> {
         self.note(step);
         if self.depth == 0 {
             self.steps.push(step.to_owned());
-            self.site.patience = if self.faults.is_empty() {
-                PATIENCE
-            } else {
-                PATIENCE_UNDER_FAULTS
-            } * self.site.slowness();
+            self.adjust_patience();
             self.unanswered.retain(|(_, request)| !request.is_finished());
         }
         self.depth += 1;

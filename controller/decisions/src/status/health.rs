@@ -8,6 +8,7 @@ use stor_api::objects::{
 };
 use stor_catalogue::volume;
 use stor_proto::satellite::FaultKind;
+use stor_replication::engine::FailReason;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{EjectReason, SyncState};
 
@@ -316,6 +317,9 @@ fn failed_replica_remedy(row: &volume::Volume, replica: &Replica, observed: &Obs
     )
 }
 
+const REATTACH: &str = "stop the volume's users, detach it from all its nodes, and attach it again; in Kubernetes, \
+                        delete its pods";
+
 pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
@@ -338,7 +342,8 @@ pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Ob
             .first()
             .map(|wait| wait.remedy(row));
         let create = creation_remedy(row, cause.as_deref());
-        let cause = cause.filter(|_| volume.state != VolumeState::Creating);
+        let has_lost_writes = volume.reason.contains(&FailReason::CacheLost.to_string());
+        let cause = cause.filter(|_| volume.state != VolumeState::Creating && !has_lost_writes);
         let redundant = volume
             .replicas
             .iter()
@@ -367,7 +372,7 @@ pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Ob
                 "VOLUME_FAILED",
                 Severity::Error,
                 "is unavailable",
-                bring_back.as_str(),
+                if has_lost_writes { REATTACH } else { &bring_back },
             )),
             VolumeState::Creating if !volume.reason.is_empty() => Some((
                 "VOLUME_CREATING",
