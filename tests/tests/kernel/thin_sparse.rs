@@ -1,4 +1,4 @@
-//! Rebuilds, imports, exports and NBD clients in LVM thin pools, which must skip unmapped chunks instead of reading them.
+//! Rebuilds, scrubs, conversions, imports, exports and NBD clients in LVM thin pools, which must skip unmapped chunks instead of reading them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -49,6 +49,9 @@ fn check_holes_are_skipped(cluster: &Cluster) -> anyhow::Result<()> {
         .map(|extent| (extent["start"].as_u64(), extent["length"].as_u64()))
         .collect();
     ensure!(data == offsets.map(|offset| (Some(offset), Some(MIB))), "{map:?}");
+    cluster.storctl_line("volume set sparse --checksums off --yes")?;
+    cluster.storctl_line("volume set sparse --checksums on --wait --timeout 5m")?;
+    cluster.storctl_line("volume scrub sparse --wait --timeout 5m")?;
     volume.detach(CLIENT)?;
     cluster.storctl_line(&format!("volume export sparse {copy}"))?;
     run_ok("qemu-img", &["compare", "-fraw", "-Fraw", &image, &copy]).map(drop)

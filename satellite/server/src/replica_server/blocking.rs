@@ -228,10 +228,7 @@ impl Loop<'_> {
         let Some((op, range, query)) = served.next_range_query() else {
             return;
         };
-        let known_hole = match query {
-            RangeQuery::Extents => u32::try_from(served.thin_hole_at(now(), range)).unwrap_or(0),
-            RangeQuery::Digests => 0,
-        };
+        let known_hole = u32::try_from(served.thin_hole_at(now(), range)).unwrap_or(0);
         // Give the task its own descriptor. The reactor's descriptor stays open until the task finishes and
         // may be closed right after.
         let file = served.data.duplicate(&mut self.reactor);
@@ -266,9 +263,10 @@ impl Loop<'_> {
                 (Ok(file), RangeQuery::Extents) => {
                     TaskResult::Extents(op, queue.run(request, || zero_detect::find_extents(&file, range)))
                 }
-                (Ok(file), RangeQuery::Digests) => {
-                    TaskResult::Digested(op, queue.run(request, || digests::find(&file, range)))
-                }
+                (Ok(file), RangeQuery::Digests) => TaskResult::Digested(
+                    op,
+                    queue.run(request, || digests::find(&file, range, known_hole.into())),
+                ),
                 (Err(_), _) => empty_result(),
             },
             move |_| empty_result(),

@@ -12,10 +12,11 @@ use stor_replication::range::{ByteRange, SECTOR};
 use stor_satellite_storage::pool::data::ReplicaData;
 
 /// The digests of `range`, in order from its start, and the checksum of each sector that they cover. Stops early
-/// after reading [`digest::MAX_READ`] bytes.
-pub(super) fn find(data: &ReplicaData, range: ByteRange) -> Option<(Digests, Vec<u32>)> {
+/// after reading [`digest::MAX_READ`] bytes. The first `known_hole` bytes are a hole, which a thin volume cannot say itself.
+pub(super) fn find(data: &ReplicaData, range: ByteRange, known_hole: u64) -> Option<(Digests, Vec<u32>)> {
     let unit = digest::unit(range);
-    let holes = holes(data, range);
+    let mut holes = holes(data, range);
+    holes.push(ByteRange::new(range.offset, known_hole));
     let (mut digests, mut checksums) = (Digests::default(), Vec::new());
     // Bypass the page cache, as client reads do. The cache would return what was written instead of what is
     // on the disk.
@@ -76,7 +77,8 @@ mod tests {
     use super::*;
 
     fn find(file: &File, range: ByteRange) -> Option<Digests> {
-        let (digests, checksums) = super::find(&ReplicaData::new(file.try_clone().unwrap()).unwrap(), range)?;
+        let (digests, checksums) =
+            super::find(&ReplicaData::new(file.try_clone().unwrap()).unwrap(), range, 0)?;
         assert_eq!(
             checksums.len() as u64 * SECTOR,
             digests.units.len() as u64 * digest::unit(range)

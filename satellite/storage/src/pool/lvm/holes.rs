@@ -1,7 +1,7 @@
 //! The holes of a replica in a thin pool, found without reading them.
 //!
 //! A range is a hole if a scan of the pool's metadata found it unmapped, and no write has touched it since
-//! before that scan. The maps exist only while long extent queries arrive, as they do during a resync.
+//! before that scan. The maps exist only while long queries arrive, as they do during a resync or a scrub.
 
 use std::time::Duration;
 
