@@ -248,6 +248,8 @@ impl World {
         };
         copies.iter().try_for_each(|copy| flip(&copy.data, &[index]))?;
         self.mark(&id, &[index], Loss::Possible);
+        // After a detach, the sector stays listed until a scrub, even if it is overwritten.
+        self.has_lost_storage = true;
         if self.read(name, false)? == Outcome::Done {
             self.mark(&id, &[index], Loss::Met);
         }

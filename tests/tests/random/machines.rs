@@ -123,8 +123,6 @@ impl World {
             if !struck.is_empty() && !has_survivor && (!is_modelled || self.model.lose_unflushed(&volume.id))
             {
                 self.lost_caches.insert(volume.id.clone());
-                // An engine whose device has failed exits.
-                self.ended_engines.insert(volume.id.clone());
             }
         }
     }

@@ -42,7 +42,7 @@ pub(super) struct World {
     pub damaged_packs: BTreeMap<String, bool>,
     /// The objects with a harmed file or table, each as its ID and the node.
     pub harmed: BTreeSet<(String, String)>,
-    /// A pool has failed, a node was declared lost or a data file was harmed. The operator may have to act.
+    /// A pool has failed, a node or a sector was lost, or a data file was harmed. The operator may have to act.
     pub has_lost_storage: bool,
     /// The IDs of the volumes whose engines a step has ended.
     pub ended_engines: BTreeSet<String>,
