@@ -61,7 +61,8 @@ pub enum TimelineError {
     #[error(
         "the controller's catalogue (timeline {timeline}, generation {generation}) is not the one that this \
          node follows (timeline {followed}, generation {followed_generation}): stop the controllers of the obsolete \
-         catalogue. If one backup was restored twice, back up the new catalogue and restore that. To move a diskless node to another cluster, use --rejoin or `stor-satellite reset`"
+         catalogue. If one backup was restored twice, back up the new catalogue and restore that. To move a \
+         diskless node to another cluster, use --rejoin or `stor-satellite reset`"
     )]
     Superseded {
         /// The controller's timeline.

@@ -40,7 +40,6 @@ use std::{env, fs, thread};
 
 use anyhow::{Context as _, anyhow, ensure};
 use stor_tests::cluster::Cluster;
-use stor_tests::disk_limit::DiskLimit;
 use stor_tests::network::Network;
 use stor_tests::{reflink, skip};
 
@@ -78,8 +77,7 @@ fn can_run() -> bool {
         .missing()
         .or(reflink::EXT4.missing())
         .or(Cluster::missing_faketime())
-        .or(Network::missing())
-        .or(DiskLimit::missing());
+        .or(Network::missing());
     missing
         .inspect(|missing| skip::skipped("random operations", missing))
         .is_none()

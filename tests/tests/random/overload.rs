@@ -11,6 +11,7 @@ use stor_api::objects::Event;
 use stor_tests::cluster::{POOL, STORAGE, machine_of};
 use stor_tests::disk_limit::DiskLimit;
 use stor_tests::medium::Medium;
+use stor_tests::skip;
 
 use super::serving::STEADY_VOLUME;
 use super::verdicts::STALLED;
@@ -75,6 +76,9 @@ impl World {
             self.throttle_links(Some(LINK_KBITS))?;
         } else if self.site.is_thin(POOL) {
             self.site.slow_down_mapped_disks(true)?;
+        } else if let Some(missing) = DiskLimit::missing() {
+            skip::skipped("random operations on saturated disks", &missing);
+            return Ok(false);
         } else {
             disk_limit = Some(DiskLimit::apply(&self.site.cluster, &STORAGE, DISK_IOPS)?);
         }

@@ -12,7 +12,8 @@ use stor_replication::range::{ByteRange, SECTOR};
 use stor_satellite_storage::pool::data::ReplicaData;
 
 /// The digests of `range`, in order from its start, and the checksum of each sector that they cover. Stops early
-/// after reading [`digest::MAX_READ`] bytes. The first `known_hole` bytes are a hole, which a thin volume cannot say itself.
+/// after reading [`digest::MAX_READ`] bytes. The first `known_hole` bytes are a hole, which a thin volume
+/// cannot say itself.
 pub(super) fn find(data: &ReplicaData, range: ByteRange, known_hole: u64) -> Option<(Digests, Vec<u32>)> {
     let unit = digest::unit(range);
     let mut holes = holes(data, range);
