@@ -4,12 +4,12 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, anyhow, ensure};
 use stor_api::client::Filter;
 use stor_api::objects::{RestoreSpec, SnapshotState};
 use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
-use stor_tests::wait;
+use stor_tests::{process, wait};
 
 use super::consistency::delete_all_and_check_no_leaks;
 
@@ -87,21 +87,46 @@ fn clone_is_atomic_under_crashes() -> anyhow::Result<()> {
     })
 }
 
+/// Cordons a node that the clone `wide` needs, after the request and before its snapshot. Returns how `storctl` ends.
+fn clone_while_a_node_is_cordoned(cluster: &Cluster) -> anyhow::Result<(i32, String)> {
+    let holder = cluster.pid("s1").context("s1 does not run")?;
+    process::pause(holder, &cluster.dir())?;
+    std::thread::scope(|scope| {
+        let client = scope
+            .spawn(|| cluster.storctl(&["volume", "create", "wide", "--from-volume=db1", "--replicas=3"]));
+        let cordoned = wait::until(wait::LONG, "the clone is requested", || {
+            Ok(cluster
+                .run(cluster.client().snapshot("db1", "clone-wide"))
+                .is_ok())
+        })
+        .and_then(|()| cluster.storctl_line("node cordon s3"));
+        process::resume(holder, &cluster.dir())?;
+        cordoned?;
+        let (status, _, stderr) = client.join().map_err(|_| anyhow!("the client panicked"))??;
+        Ok((status, stderr))
+    })
+}
+
 #[test]
 fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
     // Still long enough for storctl to read the reason on a busy machine.
     let setup = Setup::ONE_CONTROLLER.with_timeouts("failed-clone-retention=15");
     super::with_setup("clone_that_cannot_be_placed_is_rolled_back", setup, |cluster| {
         let _volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
-        let (status, _, stderr) = cluster.storctl(&[
-            "volume",
-            "create",
-            "wide",
-            "--from-volume",
-            "db1",
-            "--replicas",
-            "5",
-        ])?;
+        let request = ["volume", "create", "wide", "--from-volume=db1", "--replicas=5"];
+        for mode in [&["--dry-run"][..], &[]] {
+            let (status, _, stderr) = cluster.storctl(&[&request[..], mode].concat())?;
+            ensure!(
+                status != 0 && stderr.contains("cannot create volume wide as a clone of volume db1"),
+                "{status} {stderr}"
+            );
+        }
+        ensure!(
+            cluster
+                .run(cluster.client().snapshots(&Filter::default()))?
+                .is_empty()
+        );
+        let (status, stderr) = clone_while_a_node_is_cordoned(cluster)?;
         ensure!(
             status == 1 && stderr.contains("cannot create volume wide from snapshot"),
             "{status} {stderr}"
@@ -129,7 +154,7 @@ fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
         // The failed clone is removed when its retention time is over.
         ensure!(
             !wait_for_clone(cluster, "wide", false)?,
-            "the clone with five replicas exists"
+            "the clone with three replicas exists"
         );
         ensure!(wait_for_clone(cluster, "db2", false)?);
         delete_all_and_check_no_leaks(cluster)

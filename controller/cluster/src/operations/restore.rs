@@ -1,24 +1,27 @@
-//! Creates a volume from a snapshot, for a restore or as the second step of a clone.
+//! Creates a volume from a snapshot, for a restore or a clone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{RestoreRequest, RestoreSpec};
 use stor_api::{name, size};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::snapshot::{self, CloneSpec, Restore, Snapshot};
+use stor_catalogue::snapshot::{self, CloneSpec, CloneVolume, Restore, Snapshot};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat};
-use stor_catalogue::{Action, cluster};
+use stor_catalogue::{Action, Outcome, cluster};
 use stor_decisions::placement;
 use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
 use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 
-use super::lookup::{class_of, require_snapshot};
+use super::lookup::{class_of, require_snapshot, require_volume};
 use super::placing::{inventory, no_placement, requested_nodes};
 use super::restore_targets::{is_readable, targets};
 use super::volume_create::{first_properties, min_in_sync, normalize_spec};
 use super::{Draft, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
+
+const ADD_ROOM: &str = "add a node or pool that satisfies the placement rules or bring one back online, free some \
+                        space, or request fewer replicas";
 
 /// Creates a volume from the snapshot `volume@name`.
 pub fn restore<'a>(
@@ -48,6 +51,39 @@ pub fn restore<'a>(
     })
 }
 
+/// Starts a clone. It is placed once its snapshot exists, and refused now if no placement could follow.
+pub fn clone(ctx: &Context, command: CloneVolume, options: Options) -> Running<'_> {
+    run(ctx, options, move |attempt| {
+        let command = command.clone();
+        Box::pin(async move {
+            let view = attempt.view().await?;
+            let (source, spec) = (command.snapshot.volume.clone(), restore_spec(&command.into));
+            let action = Action::CloneVolume(command);
+            // A repeated request needs no placement.
+            if view.check(&action).await?? == Outcome::Created {
+                check_clone_placement(view, &source, &spec).await?;
+            }
+            let step = format!("create volume {} as a clone of volume {source}", spec.name);
+            Ok(Draft::new(action, vec![step]))
+        })
+    })
+}
+
+async fn check_clone_placement(view: &mut ReadView, source: &str, spec: &RestoreSpec) -> Result<()> {
+    let source = require_volume(view, source).await?;
+    let mut stored = volume_spec(spec, source.row.size, source.spec.tenant.clone())?;
+    let rules = placement_rules(view, &mut stored, Some(&source), 1).await?;
+    min_in_sync(stored.min_in_sync, rules.replicas)?;
+    let found = placement::place_by_transfer(&rules, &inventory(view).await?);
+    found.map(drop).map_err(|rejection| {
+        let title = format!(
+            "cannot create volume {} as a clone of volume {}",
+            spec.name, source.name
+        );
+        no_placement(view, title, ADD_ROOM, rejection.decisions)
+    })
+}
+
 /// Drafts the restore that creates a clone from its temporary snapshot. Every draft has the same volume id
 /// and lineage, whatever its placement.
 pub(crate) async fn draft_clone(
@@ -55,7 +91,14 @@ pub(crate) async fn draft_clone(
     snapshot_row: &Snapshot,
     clone_spec: &CloneSpec,
 ) -> Result<Restore> {
-    let spec = RestoreSpec {
+    let mut restore = draft(view, snapshot_row, &restore_spec(clone_spec), &BTreeSet::new()).await?;
+    (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
+    restore.new.properties.clone_from(&clone_spec.properties);
+    Ok(restore)
+}
+
+fn restore_spec(clone_spec: &CloneSpec) -> RestoreSpec {
+    RestoreSpec {
         name: clone_spec.name.clone(),
         size_bytes: clone_spec.size,
         class: clone_spec.class.clone(),
@@ -65,11 +108,7 @@ pub(crate) async fn draft_clone(
         spread: clone_spec.anti_affinity.clone(),
         together: clone_spec.affinity.clone(),
         min_in_sync: clone_spec.min_in_sync,
-    };
-    let mut restore = draft(view, snapshot_row, &spec, &BTreeSet::new()).await?;
-    (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
-    restore.new.properties.clone_from(&clone_spec.properties);
-    Ok(restore)
+    }
 }
 
 /// Builds the spec of a volume that belongs to `tenant` and is restored from a source of `source` bytes.
@@ -129,18 +168,32 @@ pub(super) async fn draft(
         // snapshot replica is ready.
         return Ok(restore);
     }
-    if row.tenant.is_some() {
-        let source = volume::volume(view.rows(), row.volume).await?;
-        let source = source.and_then(|volume| volume.spec.class);
-        restore.new.spec.class = super::ceiling::class_of_copy(view, source, spec.class.clone()).await?;
+    let source = volume::volume(view.rows(), row.volume).await?;
+    let mut rules = placement_rules(view, &mut restore.new.spec, source.as_ref(), copies).await?;
+    rules.nodes.clone_from(nodes);
+    place(view, row, rules, restore).await
+}
+
+/// The rules for a copy of `source`. It also gives a tenant's copy its class. Without a count or a class, the copy has
+/// as many replicas as its source, or `fallback` if that is gone.
+async fn placement_rules(
+    view: &mut ReadView,
+    spec: &mut StoredVolumeSpec,
+    source: Option<&Volume>,
+    fallback: usize,
+) -> Result<placement::PlacementSpec> {
+    if spec.tenant.is_some() {
+        let inherited = source.and_then(|volume| volume.spec.class.clone());
+        spec.class = super::ceiling::class_of_copy(view, inherited, spec.class.take()).await?;
     }
-    let class = class_of(view, &restore.new.spec).await?;
-    let mut placement_spec = placement::placement_spec(&restore.new.spec, class.as_ref());
-    placement_spec.nodes.clone_from(nodes);
+    let class = class_of(view, spec).await?;
+    let mut rules = placement::placement_spec(spec, class.as_ref());
+    rules.checksums = source.is_some_and(Volume::has_checksums);
     if spec.replicas.is_none() && class.is_none() {
-        placement_spec.replicas = source_replica_count(view, row).await?.unwrap_or(copies);
+        let lasting = source.map(Volume::lasting_replicas);
+        rules.replicas = lasting.filter(|count| *count > 0).unwrap_or(fallback);
     }
-    place(view, row, placement_spec, restore).await
+    Ok(rules)
 }
 
 /// Drafts a new placement for a restored volume whose replicas could not be created.
@@ -214,8 +267,7 @@ async fn place(
             row.full_name()
         );
         let remedy = if may_transfer {
-            "add a node or pool that satisfies the placement rules or bring one back online, free some \
-             space, or request fewer replicas"
+            ADD_ROOM
         } else {
             "bring a node that holds the snapshot back online, free space on it, or request fewer replicas"
         };
@@ -230,13 +282,4 @@ async fn place(
     let sources: Vec<_> = restore.sources.iter().flatten().copied().collect();
     restore.check = sources_to_check(row, source.as_ref(), &sources, &observed);
     Ok(restore)
-}
-
-/// The number of replicas of the snapshot's volume, without those that are being removed or replaced.
-async fn source_replica_count(view: &mut ReadView, row: &Snapshot) -> Result<Option<usize>> {
-    let found = volume::volumes(view.rows(), &[row.volume.to_string()]).await?;
-    Ok(found
-        .first()
-        .map(Volume::lasting_replicas)
-        .filter(|count| *count > 0))
 }

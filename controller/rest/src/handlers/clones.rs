@@ -6,13 +6,13 @@ use axum::{Extension, Json};
 use stor_api::name;
 use stor_api::objects::{RestoreRequest, SnapshotDetails};
 use stor_api::problem::Problem;
+use stor_catalogue::mirror;
 use stor_catalogue::snapshot::{CloneSpec, CloneVolume, NewSnapshot};
-use stor_catalogue::{Action, mirror};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Done;
 use stor_cluster::operations::ceiling::check_class;
 use stor_cluster::operations::lookup::{class_of, require_unlocked, require_volume};
-use stor_cluster::operations::restore::{restore, volume_spec};
+use stor_cluster::operations::restore::{clone, restore, volume_spec};
 use stor_cluster::operations::volume_create::first_properties;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::snapshots::show_snapshot;
 use crate::extract::{Body, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, no_content};
+use crate::response::{HandlerResult, finish, no_content};
 
 /// Clone a volume from its current contents.
 ///
@@ -77,8 +77,7 @@ pub(super) async fn create(
     check_class(&mut view, row.spec.class.as_deref(), wish.class.as_deref()).await?;
     drop(view);
     let snapshot_name = name::of_clone(&spec.name);
-    let step = format!("create volume {} as a clone of volume {volume}", spec.name);
-    let action = Action::CloneVolume(CloneVolume {
+    let command = CloneVolume {
         group: Uuid::now_v7(),
         snapshot: NewSnapshot {
             id: SnapshotId(Uuid::now_v7()),
@@ -99,8 +98,8 @@ pub(super) async fn create(
             affinity: wish.affinity,
             properties,
         },
-    });
-    change(&ctx, options, action, step, async |_| {
+    };
+    finish(clone(&ctx, command, options.into()).await?, async |_| {
         // The clone may already have finished, and its snapshot may be deleted.
         let response = show_snapshot(&ctx, &volume, &snapshot_name, StatusCode::ACCEPTED).await;
         Ok(response.unwrap_or_else(|_| no_content()))
