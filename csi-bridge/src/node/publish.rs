@@ -79,8 +79,11 @@ impl Node {
         let _guards = (self.lock_volume(volume)?, self.lock_path(&target)?);
         self.unmounts.wait_for_pending(volume, staging, until).await?;
         self.unmounts.wait_for_pending(volume, &target, until).await?;
-        self.satellite.renew_failed_device(volume).await?;
-        let condition = self.satellite.condition(volume).await?.unwrap_or_default();
+        let condition = self
+            .satellite
+            .renew_failed_device(volume)
+            .await?
+            .unwrap_or_default();
         // Only the kubelet's own staging has the key.
         if condition.locked {
             return Err(not_staged_error(volume, staging));

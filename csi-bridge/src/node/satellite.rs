@@ -171,16 +171,23 @@ impl Satellite {
     }
 
     /// Lets the satellite replace the volume's device if it has failed. Kubernetes does not detach a volume between two
-    /// pods on one node, so nothing else would.
-    pub(super) async fn renew_failed_device(&self, volume: &str) -> Result<(), Status> {
-        if self.condition(volume).await?.is_none_or(|reply| reply.serves) {
-            return Ok(());
+    /// pods on one node, so nothing else would. Returns the [condition](Self::condition) after that.
+    pub(super) async fn renew_failed_device(
+        &self,
+        volume: &str,
+    ) -> Result<Option<local::DeviceReply>, Status> {
+        let condition = self.condition(volume).await?;
+        if condition.as_ref().is_none_or(|reply| reply.serves) {
+            return Ok(condition);
         }
-        let volume = volume.to_owned();
-        match self.check_response(self.client.clone().renew(local::RenewRequest { volume }).await) {
+        let request = local::RenewRequest {
+            volume: volume.to_owned(),
+        };
+        match self.check_response(self.client.clone().renew(request).await) {
+            Ok(_) => self.condition(volume).await,
             // A satellite before release 0.5.0.
-            Err(unknown) if unknown.code() == Code::Unimplemented => Ok(()),
-            result => result.map(drop),
+            Err(unknown) if unknown.code() == Code::Unimplemented => Ok(condition),
+            Err(error) => Err(error),
         }
     }
 
