@@ -104,6 +104,11 @@ impl Minio {
         SECRET_KEY
     }
 
+    /// Returns both in the format of `~/.aws/credentials`.
+    pub fn credentials(&self) -> String {
+        format!("[default]\naws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}\n")
+    }
+
     /// Returns the server's drive. Each object is a directory `BUCKET/KEY` in it.
     pub fn data_dir(&self) -> &Path {
         &self.data

@@ -48,9 +48,7 @@ impl Target {
             return Ok(None);
         };
         let mut target = Self::directory()?;
-        let (id, secret) = (minio.access_key(), minio.secret_key());
-        let credentials = format!("[default]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n");
-        fs::write(target.dir.path().join("credentials"), credentials)?;
+        fs::write(target.dir.path().join("credentials"), minio.credentials())?;
         target.minio = Some(minio);
         Ok(Some(target))
     }

@@ -249,7 +249,7 @@ impl World {
         copies.iter().try_for_each(|copy| flip(&copy.data, &[index]))?;
         self.mark(&id, &[index], Loss::Possible);
         // After a detach, the sector stays listed until a scrub, even if it is overwritten.
-        self.has_lost_storage = true;
+        self.with_lost_sector.insert(id.clone());
         if self.read(name, false)? == Outcome::Done {
             self.mark(&id, &[index], Loss::Met);
         }

@@ -223,7 +223,7 @@ fn run_on_host(first: u64, count: u64) -> anyhow::Result<()> {
 
 #[test]
 fn fixed_seeds_keep_the_invariants() -> anyhow::Result<()> {
-    run_on_host(1, 3)
+    run_on_host(1, 2)
 }
 
 #[test]

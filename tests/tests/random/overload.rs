@@ -11,7 +11,7 @@ use stor_api::objects::Event;
 use stor_tests::cluster::{POOL, STORAGE, machine_of};
 use stor_tests::disk_limit::DiskLimit;
 use stor_tests::medium::Medium;
-use stor_tests::skip;
+use stor_tests::{skip, wait};
 
 use super::serving::STEADY_VOLUME;
 use super::verdicts::STALLED;
@@ -43,7 +43,10 @@ impl Drop for Overload {
 
 impl World {
     fn events(&self) -> anyhow::Result<Vec<Event>> {
-        Ok(self.site.get("event list --limit 1000")?.unwrap_or_default())
+        wait::that(wait::LONG, "the controllers list the events", || {
+            let events = self.site.get("event list --limit 1000")?;
+            Ok(events.ok_or_else(|| "they do not answer".to_owned()))
+        })
     }
 
     fn throttle_links(&self, kbits: Option<u32>) -> anyhow::Result<()> {

@@ -29,9 +29,7 @@ impl Remote {
     /// Starts MinIO, and writes its access key to the file `credentials`.
     pub(super) fn bucket(credentials: PathBuf) -> anyhow::Result<Self> {
         let server = Minio::start().context("MinIO is missing")?;
-        let (id, secret) = (server.access_key(), server.secret_key());
-        let text = format!("[default]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n");
-        fs::write(&credentials, text)?;
+        fs::write(&credentials, server.credentials())?;
         let relay = Relay::start(server.endpoint().trim_start_matches("http://").parse()?)?;
         Ok(Self {
             dir: server.data_dir().join(server.bucket()),

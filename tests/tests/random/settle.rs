@@ -70,6 +70,7 @@ impl World {
         (self.model, self.is_degraded, self.is_busy) = (Model::default(), false, false);
         self.damaged_packs.clear();
         self.harmed.clear();
+        self.with_lost_sector.clear();
         self.has_lost_storage = false;
         self.check_processes()
     }
@@ -127,7 +128,7 @@ impl World {
         let is_struck = |(_, id): &(String, String)| {
             let content = self.model.get(id);
             let damaged = content.indices(|block| block.damage != Damage::None || !block.is_owed());
-            !damaged.is_empty() || !content.without_table.is_empty()
+            !damaged.is_empty() || !content.without_table.is_empty() || self.with_lost_sector.contains(id)
         };
         self.has_lost_storage || self.family(volume).iter().any(is_struck)
     }

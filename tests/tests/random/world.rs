@@ -44,6 +44,8 @@ pub(super) struct World {
     pub harmed: BTreeSet<(String, String)>,
     /// A pool has failed, a node or a sector was lost, or a data file was harmed. The operator may have to act.
     pub has_lost_storage: bool,
+    /// The IDs of the volumes in which a sector was damaged on all replicas.
+    pub with_lost_sector: BTreeSet<String>,
     /// The IDs of the volumes whose engines a step has ended.
     pub ended_engines: BTreeSet<String>,
     /// The IDs of the volumes that may have lost unflushed writes. Their devices may fail until they are detached.
@@ -119,6 +121,7 @@ impl World {
             damaged_packs: BTreeMap::new(),
             harmed: BTreeSet::new(),
             has_lost_storage: false,
+            with_lost_sector: BTreeSet::new(),
             ended_engines: BTreeSet::new(),
             writer: None,
             lost_caches: BTreeSet::new(),
