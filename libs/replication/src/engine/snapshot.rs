@@ -244,6 +244,13 @@ impl<P: Payload> Engine<P> {
             && self.in_sync_peers().next().is_some()
     }
 
+    /// Returns whether the engine has proposed a change of the in-sync set, which would abort an attempt.
+    //= docs/dev/replication.md#S4
+    fn is_changing_members(&self) -> bool {
+        let proposal = self.proposal.as_ref();
+        proposal.is_some_and(|proposal| proposal.adding.is_some() || proposal.removing.is_some())
+    }
+
     /// Returns whether something has changed since writes were quiesced that could make the snapshot replicas
     /// differ.
     //= docs/dev/replication.md#S4
@@ -275,7 +282,8 @@ impl<P: Payload> Engine<P> {
         let (stage, number) = (attempt.stage, attempt.number);
         match stage {
             Stage::Checking { retry_at } => {
-                if self.all_confirmed() && self.all_replicas_ready() && !self.may_differ() {
+                let is_stable = self.all_replicas_ready() && !self.is_changing_members();
+                if self.all_confirmed() && is_stable && !self.may_differ() {
                     self.quiesce_writes(now);
                     return true;
                 }

@@ -2,10 +2,12 @@
 //! Snapshot atomicity: a snapshot is ready when every in-sync replica has created it in the same
 //! uninterrupted attempt and the catalogue has accepted it.
 
+use stor_replication::engine::Event;
+use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, Rejection, SnapshotFailReason, decide};
 use stor_replication::wire::{Kind, Status};
 
-use super::bench::{A, B, C, Rig, block, row, snapshot, view};
+use super::bench::{A, B, C, Rig, Sent, block, row, snapshot, view};
 
 fn has_failed_with(rig: &Rig, expected: SnapshotFailReason) -> bool {
     matches!(rig.proposed[..], [(_, Change::SnapshotFailed { reason: reported, .. })] if reported == expected)
@@ -41,6 +43,46 @@ fn lost_connection_aborts_the_snapshot_and_resumes_writes() {
         "{:?}",
         rig.proposed
     );
+}
+
+/// Decides all proposals, and checks that the snapshot is among them and that the in-sync set ends as `in_sync`.
+fn check_snapshot_and_change_succeed(mut rig: Rig, in_sync: &[ReplicaId]) {
+    let mut is_ready = false;
+    for _ in 0..20 {
+        rig.run(200);
+        if let Some((_, change)) = rig.proposed.first() {
+            assert!(!matches!(change, Change::SnapshotFailed { .. }), "{change:?}");
+            is_ready |= matches!(change, Change::SnapshotReady { .. });
+            rig.decide();
+        }
+    }
+    assert_eq!(
+        (is_ready, &rig.row.in_sync().collect::<Vec<_>>()[..]),
+        (true, in_sync)
+    );
+}
+
+#[test]
+fn end_of_a_resync_or_a_move_does_not_abort_a_snapshot() {
+    for is_snapshot_first in [false, true] {
+        for (members, absent, in_sync) in [(&[A][..], &[B][..], &[A, B][..]), (&[A, B], &[], &[A])] {
+            let mut rig = Rig::new(row(members, absent, 1), true, None);
+            let is_held_back =
+                |sent: &Sent| absent.contains(&sent.replica) && sent.header.kind == Kind::Flush;
+            rig.run_if(3000, |sent| !is_held_back(sent));
+            if is_snapshot_first {
+                rig.request_snapshot(Some(1), true);
+                rig.run_if(100, |sent| !is_held_back(sent));
+            }
+            if absent.is_empty() {
+                rig.row = decide(&rig.row, &Change::RequestRemoval { replica: B }).unwrap();
+                rig.step(Event::Row(rig.row.clone()));
+            }
+            rig.run(300);
+            rig.request_snapshot(Some(1), false);
+            check_snapshot_and_change_succeed(rig, in_sync);
+        }
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ impl<P: Payload> Engine<P> {
     /// Proposes the removal of the replicas that are marked for it, if that is safe now.
     //= docs/dev/replication.md#G2
     pub(in crate::engine) fn remove_marked_replicas(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if self.phase != Phase::Active || !self.divergent.is_clear() {
+        if self.phase != Phase::Active || !self.divergent.is_clear() || self.snapshots.holds_writes() {
             return;
         }
         let is_marked =

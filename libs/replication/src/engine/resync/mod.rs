@@ -347,7 +347,9 @@ impl<P: Payload> Engine<P> {
                 }
             }
             Stage::Proposed
-                if self.proposal.is_none() && self.propose_after.is_none_or(|until| until <= now) =>
+                if self.proposal.is_none()
+                    && self.propose_after.is_none_or(|until| until <= now)
+                    && !self.snapshots.holds_writes() =>
             {
                 if resync.sent_join_state != self.join_state() && !mutation!(JoinWithStaleState) {
                     return self.send_join_view(now, target, out);
