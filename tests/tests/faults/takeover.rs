@@ -253,6 +253,10 @@ fn engine_paused_for_a_minute_cannot_write_or_read_stale_data() -> anyhow::Resul
         wait_engine_exited(volume, CLIENT)?;
         let writer = Writer::resume(&other_medium, OnLoss::Fail, history)?;
         writer.wait_for(200)?;
+        ensure!(
+            !cluster.log(CLIENT).contains("exited unexpectedly"),
+            "the exit of a fenced engine was logged as a crash"
+        );
         volume.verify_and_detach(OTHER, &other_medium, writer.stop()?)
     })
 }

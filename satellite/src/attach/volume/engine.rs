@@ -438,6 +438,10 @@ impl VolumeTask {
         if stop_requested {
             tracing::info!(volume = %self.volume, %epoch, status, "engine stopped");
             self.last_failure.clear();
+        } else if was_fenced {
+            tracing::info!(volume = %self.volume, %epoch, "the engine has exited, because it was fenced");
+            "the engine was fenced".clone_into(&mut self.last_failure);
+            self.back_off(Instant::now());
         } else {
             tracing::warn!(volume = %self.volume, %epoch, status, "the engine exited unexpectedly");
             process::append_to_log(
