@@ -502,6 +502,8 @@ fn install_binaries(root: &Path) -> anyhow::Result<PathBuf> {
 fn replace_binaries(bin: &Path, source: impl Fn(&str) -> anyhow::Result<PathBuf>) -> anyhow::Result<()> {
     for name in DAEMONS {
         let (source, new) = (source(name)?, bin.join(format!("{name}.new")));
+        // A rename onto another link to the same file leaves both, and a copy would then overwrite that file.
+        _ = fs::remove_file(&new);
         // A hard link is safe, because a concurrent build replaces its output files instead of modifying
         // them.
         fs::hard_link(&source, &new)

@@ -75,10 +75,12 @@ impl World {
             && (words.get(1) != Some(&"detach") || self.unanswered.is_empty())
             && self.site.storctl(&format!("{line} --dry-run"))?.outcome == Outcome::Done
         {
-            // A repair can change the answer between two requests.
+            // A repair or a move can change the answer between any two requests.
+            self.note(&format!("Refused, unlike its dry run {}", answer.stderr));
             answer = self.site.storctl(&line)?;
             ensure!(
-                answer.outcome != Outcome::Refused,
+                answer.outcome != Outcome::Refused
+                    || self.site.storctl(&format!("{line} --dry-run"))?.outcome != Outcome::Done,
                 "{NOT_DONE}: the dry run missed {}",
                 answer.stderr
             );
