@@ -10,7 +10,7 @@ use stor_replication::ids::{CacheId, ConnId, Lineage};
 use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::{ByteRange, MAX_VOLUME};
 use stor_replication::replica::{
-    Command, DiskAction, DiskError, Event, Replica, SnapshotError, SnapshotProgress,
+    CacheBudget, Command, DiskAction, DiskError, Event, Replica, SnapshotError, SnapshotProgress,
 };
 use stor_replication::time::Time;
 use stor_replication::wire::{Framed, Kind, SNAPSHOT_ID};
@@ -84,6 +84,9 @@ pub(crate) fn requests(input: &[u8]) {
     let Some(mut replica) = fresh() else {
         panic!("cannot open a newly created replica");
     };
+    let budget = CacheBudget::new(CacheBudget::DEFAULT_BYTES);
+    budget.allow_log(true);
+    replica.set_cache_budget(budget);
     let mut from = Bytes(input);
     let mut now = Time::default() + Duration::from_secs(10);
     // Disk operations in flight.
@@ -166,7 +169,7 @@ pub(crate) fn requests(input: &[u8]) {
                     pending_requests -= 1;
                 }
                 Command::CheckFreeSpace => due.push_back(Event::SpaceAvailable),
-                Command::ReadTable { index } => due.push_back(Event::TableRead {
+                Command::ReadTable { index, .. } => due.push_back(Event::TableRead {
                     index,
                     bytes: Vec::new(),
                 }),

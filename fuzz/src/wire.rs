@@ -2,6 +2,7 @@
 //! file.
 
 use stor_replication::checksum::decode_table_page;
+use stor_replication::checksum::log::Record;
 use stor_replication::checksum::survey::Survey;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::metadata_format::{
@@ -62,6 +63,12 @@ pub(crate) fn payloads(input: &[u8]) {
             Survey::decode(&survey.encode(), range),
             Some(survey),
             "a survey does not round-trip"
+        );
+    }
+    if let Some(records) = Record::decode_all(input) {
+        assert!(
+            input.starts_with(&Record::encode_all(&records)),
+            "log records do not round-trip"
         );
     }
     if let Some(roster) = Roster::decode(input) {

@@ -15,6 +15,9 @@ pub const PAGE: usize = 4096;
 const HEADER_SIZE: usize = 64;
 const VERSION_OFFSET: usize = 4;
 const CHECKSUM_OFFSET: usize = 60;
+/// The position of the log's bounds in the superblock, and the offset of its ring.
+const LOG_BOUNDS: usize = HEADER_SIZE + 4000;
+const LOG: u64 = (2 << 30) - (192 << 20);
 const MAGIC: &[u8; 4] = b"StP1";
 
 /// Offsets of the two copies of the superblock.
@@ -28,6 +31,33 @@ pub const TABLE: u64 = (2 << 30) + (32 << 20);
 pub fn superblocks(metadata: &Path) -> anyhow::Result<[[u8; PAGE]; 2]> {
     let [first, second] = SUPERBLOCK;
     Ok([read_page(metadata, first)?.1, read_page(metadata, second)?.1])
+}
+
+/// Returns the records of the checksum log in their order: a sector with its entry, or a merged table page without one.
+pub fn log_records(metadata: &Path) -> anyhow::Result<Vec<(u64, Option<u32>)>> {
+    let number = |page: &[u8], at: usize, len: usize| {
+        let bytes = page.iter().skip(at).take(len).rev();
+        bytes.fold(0, |number, byte| number << 8 | u64::from(*byte))
+    };
+    let superblock = superblocks(metadata)?
+        .into_iter()
+        .max_by_key(|page| number(page, 16, 8));
+    let superblock = superblock.context("there is no superblock")?;
+    let [count, capacity, first] =
+        [(0, 4), (4, 4), (8, 8)].map(|(at, len)| number(&superblock, LOG_BOUNDS + at, len));
+    let mut records = Vec::new();
+    for position in first..first + count {
+        let (_, page) = read_page(metadata, LOG + position % capacity * 2 * PAGE as u64)?;
+        ensure!(
+            page.starts_with(b"StP1\x03\x07") && number(&page, 16, 8) == position,
+            "page {position} of the log is missing"
+        );
+        for at in (HEADER_SIZE..PAGE).step_by(9) {
+            let (key, entry) = (number(&page, at, 5), u32::try_from(number(&page, at + 5, 4))?);
+            records.extend((key != 0).then_some((key % (1 << 38), (key >> 38 == 1).then_some(entry))));
+        }
+    }
+    Ok(records)
 }
 
 /// Writes back the superblocks that [`superblocks`] returned.

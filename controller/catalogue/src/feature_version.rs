@@ -85,6 +85,8 @@ pub const POOL_DISKS: u32 = 23;
 /// The names that have had scheduled backups are recorded, a retention can be confirmed, and a move can replace another
 /// replica. A mirror's own snapshots do not count for a quota.
 pub const PROTECTION: u32 = 24;
+/// Replicas can keep a checksum log, once no storage node runs an older release.
+pub const CHECKSUM_LOG: u32 = 24;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

@@ -19,6 +19,7 @@ pub mod engine;
 pub mod extents;
 pub mod ids;
 pub mod latency;
+pub mod log_bounds;
 pub mod metadata_format;
 pub mod pool_queue;
 pub mod range;

@@ -9,6 +9,7 @@
 //! page 0, 1                         superblock A, B
 //! page 2 ..                         dirty map: page i at 2 + 2 i (A) and the next (B)
 //! page 2 + 2 D + 2 O s ..           out-of-sync map in slot s, likewise
+//! at 2 GiB - 192 MiB                checksum log, likewise
 //! at 2 GiB                          unconfirmed map, likewise
 //! at 2 GiB + 24 MiB                 occupied map, likewise
 //! at 2 GiB + 32 MiB                 checksum table, with one copy of each page
@@ -29,6 +30,7 @@
 use thiserror::Error;
 
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId};
+use crate::log_bounds::{LOG_SLOTS, LogBounds};
 use crate::range::{BLOCK, MAX_VOLUME, REGION, SECTOR};
 use crate::reader::Reader;
 use crate::sector_runs::SectorRuns;
@@ -47,9 +49,9 @@ pub const ENTRIES: usize = BODY / 4;
 pub const PAGE_SPAN: u64 = ENTRIES as u64 * SECTOR;
 /// Maximum number of out-of-sync maps per replica.
 pub const SLOTS: usize = crate::volume_row::MAX_REPLICAS - 1;
-/// The newest format version. Only checksum pages and a superblock with checksums have it, so that an older
-/// satellite refuses exactly those replicas. All other pages have version 1.
-pub const VERSION: u8 = 2;
+/// The newest format version. Each page has the oldest version that can express it, so that an older satellite refuses
+/// only the replicas that it cannot serve: 2 for checksums, and 3 for a checksum log that is not empty.
+pub const VERSION: u8 = 3;
 
 const HEADER_SIZE: usize = 64;
 const MAGIC: u32 = u32::from_le_bytes(*b"StP1");
@@ -57,13 +59,16 @@ const DIRTY_PAGES: u64 = (MAX_VOLUME / REGION).div_ceil(BITS);
 const SLOT_PAGES: u64 = (MAX_VOLUME / BLOCK).div_ceil(BITS);
 
 const UNCONFIRMED_AT: u64 = (2 << 30) / PAGE as u64;
+const LOG_AT: u64 = UNCONFIRMED_AT - 2 * LOG_SLOTS as u64;
 const OCCUPIED_AT: u64 = UNCONFIRMED_AT + (24 << 20) / PAGE as u64;
 const TABLE_AT: u64 = UNCONFIRMED_AT + (32 << 20) / PAGE as u64;
 /// The position of the checksum mode in the body of the superblock, after all fields of variable length.
 const MODE_AT: usize = 2048;
+/// The position of the log's bounds, after the damaged sectors.
+const BOUNDS_AT: usize = 4000;
 
 const _: () = assert!(
-    2 + 2 * DIRTY_PAGES + 2 * SLOT_PAGES * SLOTS as u64 <= UNCONFIRMED_AT
+    2 + 2 * DIRTY_PAGES + 2 * SLOT_PAGES * SLOTS as u64 <= LOG_AT
         && UNCONFIRMED_AT + 2 * DIRTY_PAGES <= OCCUPIED_AT
         && OCCUPIED_AT + 2 * MAX_VOLUME.div_ceil(PAGE_SPAN * BITS) <= TABLE_AT
 );
@@ -84,6 +89,8 @@ pub enum PageId {
     Occupied(u64),
     /// A page of the checksum table. It has no copy B.
     Table(u64),
+    /// The page of the checksum log in this slot of its ring.
+    Log(u64),
 }
 
 impl PageId {
@@ -95,6 +102,7 @@ impl PageId {
             Self::Unconfirmed(index) => UNCONFIRMED_AT + 2 * index,
             Self::Occupied(index) => OCCUPIED_AT + 2 * index,
             Self::Table(index) => TABLE_AT + index,
+            Self::Log(slot) => LOG_AT + 2 * slot,
             Self::OutOfSync(slot, index) => {
                 2 + 2 * DIRTY_PAGES + 2 * SLOT_PAGES * u64::from(slot) + 2 * index
             }
@@ -103,7 +111,21 @@ impl PageId {
     }
 
     pub(crate) fn is_for_checksums(self) -> bool {
-        matches!(self, Self::Unconfirmed(_) | Self::Occupied(_) | Self::Table(_))
+        matches!(
+            self,
+            Self::Unconfirmed(_) | Self::Occupied(_) | Self::Table(_) | Self::Log(_)
+        )
+    }
+
+    fn version(self, body: &[u8]) -> u8 {
+        let has_field_at = |at| body.iter().skip(at).any(|byte| *byte != 0);
+        match self {
+            Self::Log(_) => 3,
+            Self::Superblock if has_field_at(BOUNDS_AT) => 3,
+            Self::Superblock if has_field_at(MODE_AT) => 2,
+            _ if self.is_for_checksums() => 2,
+            _ => 1,
+        }
     }
 
     fn owner(self, volume: VolumeId, replica: ReplicaId) -> (VolumeId, ReplicaId) {
@@ -122,15 +144,18 @@ impl PageId {
             Self::Unconfirmed(_) => 4,
             Self::Occupied(_) => 5,
             Self::Table(_) => 6,
+            Self::Log(_) => 7,
         }
     }
 
     fn index(self) -> u64 {
         match self {
             Self::Superblock => 0,
-            Self::Dirty(index) | Self::Unconfirmed(index) | Self::Occupied(index) | Self::Table(index) => {
-                index
-            }
+            Self::Dirty(index)
+            | Self::Unconfirmed(index)
+            | Self::Occupied(index)
+            | Self::Table(index)
+            | Self::Log(index) => index,
             Self::OutOfSync(slot, index) => u64::from(slot) << 48 | index,
         }
     }
@@ -153,17 +178,11 @@ pub struct StoredPage {
 /// Encodes a page. A body longer than [`BODY`] is a bug in the caller and is truncated.
 pub fn encode_page(id: PageId, volume: VolumeId, replica: ReplicaId, seq: u64, body: &[u8]) -> Page {
     let (volume, replica) = id.owner(volume, replica);
-    let has_checksums = id == PageId::Superblock && body.get(MODE_AT).is_some_and(|mode| *mode != 0);
-    let version = if has_checksums || id.is_for_checksums() {
-        VERSION
-    } else {
-        1
-    };
     let mut page: Page = Box::new([0; PAGE]);
     let mut rest = page.as_mut_slice();
     for field in [
         &MAGIC.to_le_bytes()[..],
-        &[version, id.kind(), 0, 0],
+        &[id.version(body), id.kind(), 0, 0],
         &id.index().to_le_bytes(),
         &seq.to_le_bytes(),
         &replica.0.to_le_bytes(),
@@ -305,6 +324,8 @@ pub struct Superblock {
     pub checksums: Mode,
     /// Sectors that were found damaged and have not been written since. A crash does not make their entries stale (K3).
     pub damaged: SectorRuns,
+    /// The pages of the checksum log that count (K9).
+    pub log: LogBounds,
 }
 
 /// Whether a replica has checksums.
@@ -419,6 +440,10 @@ impl Superblock {
             out.resize(MODE_AT, 0);
             out.push(self.checksums as u8);
             self.damaged.encode(&mut out);
+            if self.log.len > 0 {
+                out.resize(BOUNDS_AT, 0);
+                self.log.encode(&mut out);
+            }
         }
         out
     }
@@ -447,6 +472,7 @@ impl Superblock {
             milestone: Milestone(0),
             format: None,
             damaged: SectorRuns::decode(body.get(MODE_AT + 1..).unwrap_or_default()),
+            log: LogBounds::decode(body.get(BOUNDS_AT..).unwrap_or_default())?,
             checksums: *[Mode::Off, Mode::Converting, Mode::On]
                 .get(usize::from(body.get(MODE_AT).copied().unwrap_or(0)))?,
         };
@@ -463,8 +489,8 @@ impl Superblock {
         superblock.loss.op = OpId(from.u64()?);
         superblock.milestone = Milestone(from.u64()?);
         superblock.format = DataFormat::decode(&mut from);
-        (superblock.checksums != Mode::Off || superblock.damaged == SectorRuns::default())
-            .then_some(superblock)
+        let needs_checksums = superblock.damaged != SectorRuns::default() || superblock.log.len > 0;
+        (superblock.checksums != Mode::Off || !needs_checksums).then_some(superblock)
     }
 
     /// Creates the superblock of a new replica. Pass its ID as `member` if the volume is new and all its
@@ -485,6 +511,7 @@ impl Superblock {
             format: None,
             checksums: Mode::Off,
             damaged: SectorRuns::default(),
+            log: LogBounds::default(),
         }
     }
 }

@@ -280,6 +280,11 @@ mod list {
         ScrubUnthrottled "C5" "a scrub ignores its rate limit";
         ZeroKeepsEntries "K1" "a discard leaves the old checksums";
         CachedTableUnchecked "K1" "a scrub does not read a table page that is cached";
+        MergeNotLogged "K9" "the log does not say that a page has replaced its records";
+        LogDroppedEarly "K9" "the log drops pages before the sweep has ended";
+        LogBoundsNotAwaited "K9" "a dirty bit is cleared before the superblock has the log's new end";
+        FailedLogWriteIgnored "K9" "the log continues after a write to it has failed";
+        DamagedLogTrusted "K9" "the regions stay confirmed although a page of the log is damaged";
         DirtyClearedBeforeTable "K2" "a dirty bit is cleared before the region's checksums are durable";
         DirtyStaysConfirmed "K3" "regions that were dirty at a crash stay confirmed";
         CleanConfirms "K3" "a clean region counts as confirmed";

@@ -37,6 +37,8 @@ pub use store::{Accepted, Store, StoreError};
 pub struct Desired {
     /// The catalogue revision.
     pub revision: u64,
+    /// Whether replicas may write a checksum log.
+    pub allows_checksum_log: bool,
     /// The pools, by name.
     pub pools: BTreeMap<String, PoolSpec>,
     /// The revision of each pool's spec, so that a status report can name the spec that it refers to.
@@ -189,6 +191,7 @@ impl TryFrom<proto::Desired> for Desired {
             recovering: from.keep,
             cluster: from.cluster,
             plain: from.plain_data,
+            allows_checksum_log: from.checksum_log,
             ..Self::default()
         };
         for mut pool in from.pools {

@@ -5,6 +5,7 @@
 mod conversion;
 mod healing;
 mod load;
+pub(crate) mod log;
 mod lost;
 mod snapshots;
 mod table;

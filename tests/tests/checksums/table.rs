@@ -1,8 +1,10 @@
-//! A reader of the checksum table that shares no code with Stor.
+//! A reader of the checksum table and its log that shares no code with Stor.
+
+use std::collections::BTreeMap;
 
 use anyhow::ensure;
-use stor_tests::cluster;
 use stor_tests::volume::Volume;
+use stor_tests::{cluster, maps};
 
 use super::{BOTH, SECTOR, SIZE, TABLE, flip, read, wait_clean};
 
@@ -23,6 +25,13 @@ pub(super) fn check(volume: Volume<'_>) -> anyhow::Result<()> {
     let sectors = info.size_bytes / SECTOR;
     for replica in info.replicas {
         let (data, metadata) = volume.files(&replica.node)?;
+        let mut logged = BTreeMap::new();
+        for (number, entry) in maps::log_records(&metadata)? {
+            match entry {
+                Some(entry) => _ = logged.insert(number, entry.to_le_bytes()),
+                None => logged.retain(|sector, _| sector / ENTRIES != number),
+            }
+        }
         let mut maps = [
             read(&metadata, OCCUPIED_MAP / SECTOR)?,
             read(&metadata, OCCUPIED_MAP / SECTOR + 1)?,
@@ -41,6 +50,7 @@ pub(super) fn check(volume: Volume<'_>) -> anyhow::Result<()> {
                 );
             }
             for (sector, entry) in (index * ENTRIES..sectors).zip(page[64..].chunks(4)) {
+                let entry = logged.get(&sector).map_or(entry, |logged| logged);
                 let bytes = read(&data, sector)?;
                 let expected = if bytes == [0; 4096] {
                     0

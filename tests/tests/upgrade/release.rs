@@ -10,10 +10,11 @@ use stor_catalogue::feature_version;
 use stor_proto::Features;
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::volume::Volume;
-use stor_tests::wait;
+use stor_tests::{maps, wait};
 
 use super::{Load, device_name, wait_outdated};
 use crate::certificate;
+use crate::checksums::log;
 
 /// Environment variable that names the directory with the programs, in a subdirectory for each version.
 const RELEASES_VAR: &str = "STOR_TESTS_RELEASES";
@@ -232,6 +233,54 @@ pub(super) fn programs(version: &str) -> anyhow::Result<PathBuf> {
     Ok(programs)
 }
 
+fn wait_refused(volume: Volume<'_>) -> anyhow::Result<()> {
+    wait::until(wait::LONG, "the replica is refused", || {
+        let replicas = volume.get()?.replicas;
+        Ok(replicas
+            .iter()
+            .any(|one| one.state == ReplicaState::Failed && one.reason.contains("version")))
+    })
+}
+
+#[test]
+fn checksum_log_waits_for_the_last_satellite_and_0_4_0_opens_it_only_when_it_is_merged() -> anyhow::Result<()>
+{
+    let programs = programs("0.4.0")?;
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", log::SIZE, &["s1"])?;
+        let restart = |node: &str, is_old: bool| {
+            cluster.terminate(node)?;
+            if is_old {
+                cluster.install(&programs)?;
+            }
+            cluster.start_again(&[node])?;
+            cluster.install_this_build()?;
+            wait::until(wait::LONG, "the leader knows its version", || {
+                let version = cluster.run(cluster.client().node(node))?.version;
+                Ok(version.is_some_and(|version| (version == "0.4.0") == is_old))
+            })
+        };
+        restart("s2", true)?;
+        ensure!(
+            !log::write_scattered(volume, 1)?,
+            "a log was written beside an old satellite"
+        );
+        restart("s2", false)?;
+        ensure!(log::write_scattered(volume, 2)?, "no log was written");
+        restart("s1", true)?;
+        wait_refused(volume)?;
+        restart("s1", false)?;
+        let metadata = volume.files("s1")?.1;
+        wait::until(wait::LONG, "the log is merged", || {
+            Ok(maps::log_records(&metadata)?.is_empty())
+        })?;
+        restart("s1", true)?;
+        volume.wait_in_sync()?;
+        ensure!(log::unreadable(volume, 2)?.is_empty());
+        volume.check_scrub_is_clean()
+    })
+}
+
 #[test]
 fn satellite_of_0_2_0_refuses_a_replica_with_checksums() -> anyhow::Result<()> {
     let programs = programs("0.2.0")?;
@@ -241,13 +290,7 @@ fn satellite_of_0_2_0_refuses_a_replica_with_checksums() -> anyhow::Result<()> {
         cluster.terminate("s1")?;
         cluster.install(&programs)?;
         cluster.start_again(&["s1"])?;
-        wait::until(wait::LONG, "the replica is refused", || {
-            Ok(volume
-                .get()?
-                .replicas
-                .iter()
-                .any(|one| one.state == ReplicaState::Failed && one.reason.contains("version")))
-        })?;
+        wait_refused(volume)?;
         cluster.install_this_build()?;
         ensure!(
             cluster

@@ -136,6 +136,9 @@ impl Apply<'_> {
         if self.feature_version < SCHEDULE_CONTROLS && to >= SCHEDULE_CONTROLS {
             self.seed_recent_backups().await?;
         }
+        if node::allows_checksum_log(self.conn).await? {
+            self.touch_all().await?;
+        }
         // Do not report an upgrade for a newly created cluster.
         if !node::nodes(self.conn).await?.is_empty() {
             let object = Object::new(Kind::Cluster, id.to_string());

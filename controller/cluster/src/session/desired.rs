@@ -107,6 +107,7 @@ pub(super) async fn load_volumes(
         .map(|timeline| timeline.id.to_string())
         .unwrap_or_default();
     desired.keep = recovery::must_retain(conn).await?;
+    desired.checksum_log = node::allows_checksum_log(conn).await?;
     desired.cluster = cluster::cluster_id(conn)
         .await?
         .map(|id| id.to_string())

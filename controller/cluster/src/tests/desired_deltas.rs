@@ -19,7 +19,7 @@ async fn deltas_follow_the_catalogue_and_name_only_changed_volumes() {
         info: ReportedNodeInfo {
             rejoins: false,
             data_address: Some("10.0.0.2:3371".into()),
-            version: "0.1.0".into(),
+            version: env!("CARGO_PKG_VERSION").into(),
             boot_id: "b".into(),
             transports: Vec::new(),
         },

@@ -1,4 +1,4 @@
-//! Checksums at rest: a CRC32C for each sector, and the table that stores them (K1 to K8).
+//! Checksums at rest: a CRC32C for each sector, and the table that stores them (K1 to K9).
 //!
 //! The table is part of the [metadata file](crate::metadata_format), together with two maps:
 //!
@@ -8,6 +8,7 @@
 //!
 //! None of these pages names a volume or a replica, so snapshots and clones can use them unchanged.
 
+pub mod log;
 pub mod survey;
 
 use std::ops::Range;

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::table::{CacheBudget, FrozenTable, Table};
+use super::table::{CacheBudget, FrozenTable, Replayed, Table};
 use super::verify::Outcome;
 use super::{Command, DiskError, Replica};
 use crate::body::Payload;
 use crate::checksum::Mode;
+use crate::log_bounds::LogBounds;
 use crate::range::{ByteRange, REGION, SECTOR};
 use crate::sector_runs::SectorRuns;
 use crate::time::Time;
@@ -53,9 +54,10 @@ pub(super) struct Checksums<P> {
 }
 
 impl<P> Checksums<P> {
-    pub(super) fn new(mode: Mode, budget: Arc<CacheBudget>) -> Self {
+    pub(super) fn new(mode: Mode, log: Replayed) -> Self {
+        let budget = CacheBudget::new(CacheBudget::DEFAULT_BYTES);
         Self {
-            table: (mode != Mode::Off).then(|| Table::new(Arc::clone(&budget))),
+            table: (mode != Mode::Off).then(|| Table::new(Arc::clone(&budget), log)),
             retired: None,
             wanted: mode != Mode::Off,
             budget,
@@ -83,7 +85,10 @@ impl<P> Checksums<P> {
 impl<P: Payload> Replica<P> {
     /// Makes the table's cache share `budget` with other replicas. Call this before the first event.
     pub fn set_cache_budget(&mut self, budget: Arc<CacheBudget>) {
-        self.checksums = Checksums::new(self.superblock.checksums, budget);
+        if let Some(table) = &mut self.checksums.table {
+            table.set_budget(Arc::clone(&budget));
+        }
+        self.checksums.budget = budget;
     }
 
     /// Returns the checksum state.
@@ -151,7 +156,7 @@ impl<P: Payload> Replica<P> {
             ..
         } = &mut self.checksums;
         if let Some(table) = table.as_mut().or(retired.as_mut()) {
-            totals.damaged_table_pages += u64::from(!table.loaded(now, index, bytes, &mut self.maps));
+            totals.damaged_table_pages += table.loaded(now, (index, bytes), &mut self.maps, out);
         }
         self.resume_waiting(now, out);
     }
@@ -174,7 +179,7 @@ impl<P: Payload> Replica<P> {
             if self.session.is_none() && self.disk.is_empty() {
                 table.release_memory(now);
             }
-            out.extend(table.next_batch(now, &mut self.maps).map(Command::StoreTable));
+            table.write_back(now, &mut self.maps, &mut self.superblock.log, out);
         }
         self.poll_mode(now, out);
         self.store_pages(now, out);
@@ -186,7 +191,7 @@ impl<P: Payload> Replica<P> {
         state.retired.take_if(|table| table.is_idle());
         let mode = match (state.wanted, self.superblock.checksums, state.table.is_some()) {
             (true, Mode::Off, false) if state.retired.is_none() => {
-                state.table = Some(Table::new(Arc::clone(&state.budget)));
+                state.table = Some(Table::new(Arc::clone(&state.budget), Replayed::default()));
                 return self.maps.begin_table_maps(self.superblock.size);
             }
             (true, Mode::Off, true) if self.maps.store_table_maps() => Mode::Converting,
@@ -203,6 +208,7 @@ impl<P: Payload> Replica<P> {
                 state.retired = state.table.take();
                 state.damaged.clear();
                 self.superblock.damaged = SectorRuns::default();
+                self.superblock.log = LogBounds::default();
                 self.maps.end_table_maps();
                 return self.resume_waiting(now, out);
             }

@@ -123,7 +123,7 @@ impl<P: Payload> Replica<P> {
         out.push(Command::Disk { op, action });
         if let (Some(table), Kind::Read | Kind::Write | Kind::Zero) = (&mut self.checksums.table, header.kind)
         {
-            table.load(header.range(), &self.maps, out);
+            table.load(&header, &self.maps, out);
         }
     }
 

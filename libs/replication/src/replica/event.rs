@@ -63,9 +63,9 @@ pub enum Event<P> {
     },
     /// A [`Command::ReadTable`] completed.
     TableRead {
-        /// The index of the page.
+        /// The index of the first page.
         index: u64,
-        /// The page; empty if it could not be read.
+        /// The pages; empty if any could not be read.
         bytes: Vec<u8>,
     },
     /// The last [`Command::StoreTable`] completed or failed.
@@ -170,13 +170,15 @@ pub enum Command<P> {
     /// Writes all pages durably, in any order. The driver then reports [`Event::PagesStored`]. At most one
     /// batch is in flight.
     StorePages(Vec<StoredPage>),
-    /// Like [`Command::StorePages`] and independent of it, for up to 128 pages that can share one flush. The driver
-    /// reports [`Event::TableStored`].
+    /// Like [`Command::StorePages`] and independent of it, for up to 128 pages that can share one flush. Adjacent
+    /// ones follow each other. The driver reports [`Event::TableStored`].
     StoreTable(Vec<StoredPage>),
-    /// Reads a table page of the metadata file. The driver reports [`Event::TableRead`].
+    /// Reads adjacent table pages of the metadata file. The driver reports [`Event::TableRead`].
     ReadTable {
-        /// The index of the page.
+        /// The index of the first page.
         index: u64,
+        /// The number of pages, at most 32.
+        count: usize,
     },
     /// Checks whether the pool has free space again. The driver reports [`Event::SpaceAvailable`] if it has.
     /// Otherwise it reports nothing, and the command is repeated later.

@@ -470,7 +470,7 @@ impl Maps {
                     None if erases => Vec::new(),
                     None => continue,
                 },
-                PageId::Unconfirmed(_) | PageId::Occupied(_) | PageId::Table(_) => {
+                PageId::Unconfirmed(_) | PageId::Occupied(_) | PageId::Table(_) | PageId::Log(_) => {
                     self.table_maps().map(|maps| maps.body(page)).unwrap_or_default()
                 }
             };

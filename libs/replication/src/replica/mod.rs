@@ -149,6 +149,7 @@ impl<P: Payload> Replica<P> {
             id,
             mut superblock,
             maps,
+            log,
             ..
         } = metadata;
         if std::mem::take(&mut superblock.failed) {
@@ -183,7 +184,7 @@ impl<P: Payload> Replica<P> {
             volume,
             id,
             cache,
-            checksums: Checksums::new(superblock.checksums, CacheBudget::new(CacheBudget::DEFAULT_BYTES)),
+            checksums: Checksums::new(superblock.checksums, log),
             superblock,
             maps,
             session: None,
@@ -297,10 +298,7 @@ impl<P: Payload> Replica<P> {
             }
             Event::Closing => {
                 self.maps.release_now(now);
-                self.checksums
-                    .table
-                    .iter_mut()
-                    .for_each(|table| table.write_back_now(now));
+                self.checksums.table.iter_mut().for_each(|table| table.close(now));
             }
             Event::Tick => {}
         }

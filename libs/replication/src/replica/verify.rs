@@ -1,6 +1,6 @@
 //! Joins the results of disk operations with the checksum table: writes update it, and reads are checked (K1, K4).
 //!
-//! An operation's table pages are read beside its data. The operation stays in flight until it has both.
+//! The table pages that an operation needs are read beside its data. The operation stays in flight until it has both.
 
 use super::data::is_extents_range;
 use super::{Command, DiskError, Replica, reply};
@@ -47,7 +47,7 @@ impl<P: Payload> Replica<P> {
             .filter(|_| header.kind != Kind::Flush)
         {
             let waiting = &mut self.checksums.waiting;
-            if !table.load(range, &self.maps, out)
+            if !table.load(&header, &self.maps, out)
                 || waiting.iter().any(|(_, other, _)| other.overlaps(range))
             {
                 return waiting.push_back((op, range, outcome));
@@ -146,9 +146,9 @@ impl<P: Payload> Replica<P> {
         let is_damaged = header.flags & flags::DAMAGED != 0;
         let entry = |checksum| if is_damaged { damaged(checksum) } else { checksum };
         match &request.data {
-            Some(data) => table.update(now, range, data.checksums().map(entry)),
+            Some(data) => table.update(now, range, data.checksums().map(entry), &self.maps),
             None if mutation!(ZeroKeepsEntries) => {}
-            None => table.update(now, range, std::iter::repeat(entry(0))),
+            None => table.update(now, range, std::iter::repeat(entry(0)), &self.maps),
         }
         if is_damaged {
             table.write_back_now(now);
@@ -283,7 +283,7 @@ impl<P: Payload> Replica<P> {
         for extent in extents {
             let span = ByteRange::new(at, extent.length.into());
             if extent.hole
-                && let Some(data) = table.first_data(span)
+                && let Some(data) = table.first_data(span, &self.maps)
             {
                 let data = data.max(at);
                 verified.extend((data > at).then(|| Extent {

@@ -1,10 +1,12 @@
 //! The checksum table, its maps and the survey payload.
 
 use proptest::prelude::*;
+use stor_replication::checksum::log::{RECORDS, Record};
 use stor_replication::checksum::survey::Survey;
 use stor_replication::checksum::{
     self, ENTRIES, Mode, TableMaps, Verdict, decode_table_page, encode_table_page,
 };
+use stor_replication::log_bounds::LogBounds;
 use stor_replication::metadata_format::{PAGE, Superblock, VERSION};
 use stor_replication::range::ByteRange;
 
@@ -49,15 +51,44 @@ fn version_2_encoding_is_unchanged() {
             .chain([encode_table_page(1, &entries)])
             .flat_map(|stored| *stored.page),
     );
+    assert!(
+        written == include_bytes!("version-2.bin"),
+        "the format changed without a new version"
+    );
+}
+
+#[test]
+fn version_3_encoding_is_unchanged() {
+    let mut log = LogBounds {
+        first: 35,
+        len: 0,
+        capacity: 16,
+    };
+    let copies = log.push(&[Record::Merged(1), Record::Entry(1013, 0xfeed)]);
+    assert_eq!(
+        copies.each_ref().map(|copy| (copy.offset - (1856 << 20)) / 4096),
+        [6, 7]
+    );
+    let with_log = Superblock {
+        checksums: Mode::On,
+        log,
+        ..superblock()
+    };
+    let mut written = page(0, &with_log);
+    assert_eq!(
+        (written[4], Superblock::decode(&written[64..])),
+        (3, Some(with_log))
+    );
+    written.extend(copies.into_iter().flat_map(|copy| *copy.page));
     if let Ok(path) = std::env::var("STOR_WRITE_FIXTURE") {
         std::fs::write(path, &written).unwrap();
     }
     assert_eq!(
-        VERSION, 2,
+        VERSION, 3,
         "a new format version needs its own fixture, and the earlier ones must still open"
     );
     assert!(
-        written == include_bytes!("version-2.bin"),
+        written == include_bytes!("version-3.bin"),
         "the format changed without a new version"
     );
 }
@@ -99,6 +130,22 @@ proptest! {
         prop_assert_eq!(decode_table_page(index + 1, &page), None);
         page[bit / 8] ^= 1 << (bit % 8);
         prop_assert_eq!(decode_table_page(index, &page), None);
+    }
+
+    #[test]
+    fn log_page_is_read_back_unless_damaged_or_of_another_turn(
+        first in 0..1_u64 << 40,
+        records in prop::collection::vec((0..1_u64 << 34, any::<Option<u32>>()), 1..=RECORDS),
+        bit in 0..PAGE * 8,
+    ) {
+        let record = |(number, entry): &(u64, Option<u32>)| entry.map_or(Record::Merged(*number), |entry| Record::Entry(*number, entry));
+        let records: Vec<_> = records.iter().map(record).collect();
+        let mut log = LogBounds { first, len: 0, capacity: 16 };
+        let mut page = *log.push(&records)[0].page;
+        prop_assert_eq!(log.decode_page(first, &page), Some(records));
+        prop_assert_eq!(log.decode_page(first + 16, &page), None);
+        page[bit / 8] ^= 1 << (bit % 8);
+        prop_assert_eq!(log.decode_page(first, &page), None);
     }
 
     #[test]

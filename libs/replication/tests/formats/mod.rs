@@ -17,6 +17,7 @@ use stor_replication::checksum::Mode;
 use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId,
 };
+use stor_replication::log_bounds::LogBounds;
 use stor_replication::metadata_format::{
     BODY, DataFormat, FormatError, PAGE, PageCopy, PageId, SLOTS, Superblock, VERSION, decode_copy,
     decode_superblock, encode_page, newest,
@@ -44,6 +45,7 @@ fn superblock() -> Superblock {
         format: None,
         checksums: Mode::Off,
         damaged: SectorRuns::default(),
+        log: LogBounds::default(),
         size: SIZE,
         lineage: Lineage(Uuid::from_u128(0xabcd)),
         fence: Epoch(12),

@@ -1,7 +1,7 @@
 //= docs/dev/replication.md#R7
 //! Held extents: a busy writer does not wait for dirty bits, and the bits that this adds are limited.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use stor_replication::body::Body;
@@ -10,6 +10,7 @@ use stor_replication::replica::HoldPolicy;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Bench, Rig, cache, disk, row, view};
+use crate::simulation::rng::Rng;
 
 /// Regions per GiB.
 const GIB: u64 = 1024;
@@ -102,10 +103,41 @@ fn sequential_writer_waits_only_at_its_start() {
 }
 
 #[test]
-fn scattered_writes_hold_no_extent() {
-    let mut bench = opened(64 * GIB);
-    write(&mut bench, (0..64 * GIB).step_by(100));
-    assert_eq!(dirty_on_disk(&bench), (64 * GIB).div_ceil(100));
+fn few_or_distant_writes_hold_no_extent() {
+    for (count, distance) in [(63, 22), (300, 200)] {
+        let mut bench = opened(64 * GIB);
+        write(&mut bench, (0..count).map(|index| index * distance));
+        assert_eq!(dirty_on_disk(&bench), count);
+    }
+}
+
+#[test]
+fn slow_scattered_writer_rarely_waits_and_its_extents_end_with_it() {
+    let (mut bench, mut rng) = (opened(32 * GIB), Rng::new(1));
+    // 150 writes per second for three minutes. A region is cleaned after 8 s.
+    let (mut recent, mut waited) = (VecDeque::new(), 0);
+    for _ in 0..180 {
+        let regions: Vec<u64> = (0..150).map(|_| rng.below(32 * GIB)).collect();
+        for region in &regions {
+            bench.tick(6);
+            waited += write(&mut bench, [*region]);
+        }
+        bench.tick(100);
+        recent.push_back(regions);
+        if recent.len() > 8 {
+            clean(&mut bench, recent.pop_front().unwrap());
+        }
+    }
+    assert!(waited < 180 * 150 / 50, "{waited}");
+    clean(&mut bench, recent.into_iter().flatten());
+    // One extent stays busy. It keeps the others of its group for a minute, and no other group.
+    for (seconds, held) in [(11, 8 * 64), (50, 64)] {
+        for _ in 0..seconds {
+            write(&mut bench, [0]);
+            wait(&mut bench, 1);
+        }
+        assert_eq!(dirty_on_disk(&bench), held);
+    }
 }
 
 #[test]

@@ -10,7 +10,9 @@ use stor_replication::engine::{self, Engine, IoError, LinkId, Request, Start};
 use stor_replication::ids::{ConnId, Epoch, IoId, ReplicaId, ScrubRun};
 use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::ByteRange;
-use stor_replication::replica::{ChecksumStatus, Command, DiskAction, DiskError, Event, Replica};
+use stor_replication::replica::{
+    CacheBudget, ChecksumStatus, Command, DiskAction, DiskError, Event, Replica,
+};
 use stor_replication::scrub::ScrubTask;
 use stor_replication::time::Time;
 use stor_replication::volume_row::{VolumeRow, decide};
@@ -125,7 +127,11 @@ impl Stack {
         self.kill(id);
         let (now, node) = (self.now, self.node(id));
         let mut read = |offset, len| Ok::<_, Infallible>(node.disk.read_meta(offset, len));
-        node.replica = Some(Replica::load(VOLUME, id, cache(node.boot), now, &mut read).unwrap());
+        let mut replica = Replica::load(VOLUME, id, cache(node.boot), now, &mut read).unwrap();
+        let budget = CacheBudget::new(CacheBudget::DEFAULT_BYTES);
+        budget.allow_log(true);
+        replica.set_cache_budget(budget);
+        node.replica = Some(replica);
     }
 
     /// Restarts a replica without its unflushed writes.
@@ -318,9 +324,9 @@ impl Node {
                     _ => Event::PagesStored { result: Ok(()) },
                 }
             }
-            Command::ReadTable { index } => Event::TableRead {
+            Command::ReadTable { index, count } => Event::TableRead {
                 index,
-                bytes: disk.read_meta(PageId::Table(index).offset(false), PAGE),
+                bytes: disk.read_meta(PageId::Table(index).offset(false), count * PAGE),
             },
             Command::Disk {
                 op,
@@ -367,6 +373,7 @@ fn engine(now: Time, row: &VolumeRow) -> Engine<Data> {
 pub(crate) fn written(members: &[ReplicaId]) -> Stack {
     let mut stack = Stack::new(members, Mode::On);
     stack.write(0, &[1, 2, 3, 4]);
-    stack.settle();
+    // Until the entries are in their table page.
+    stack.run(70_000);
     stack
 }

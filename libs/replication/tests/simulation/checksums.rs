@@ -7,16 +7,16 @@
 //! In a *strict* world only the first storage node crashes and is damaged. Nothing is exempt there, and no read may fail.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 
-use stor_replication::checksum::{ENTRIES, Mode, TableMaps, Verdict, decode_table_page};
+use stor_replication::checksum::{ENTRIES, Mode, Verdict};
 use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::range::{ByteRange, REGION};
 use stor_replication::replica::{CacheBudget, ChecksumStatus, DiskError, Event, FrozenTable};
 
-use super::disk::{BLOCK, Disk, checksum};
+use super::disk::{BLOCK, checksum};
 use super::faults::{Fault, Plan};
 use super::rng::Rng;
+use super::table_copy::TableCopy;
 use super::world::{MS, SECOND, SIZE, SimEvent, World};
 
 /// Marks content that no client wrote.
@@ -64,6 +64,7 @@ impl World {
         self.check_stored_table(node);
         // The table has three pages.
         let budget = CacheBudget::new([0, 1, 2, 64, 64, 64][self.rng.index(6)] * PAGE);
+        budget.allow_log(self.rng.chance(85));
         self.nodes[node]
             .satellite
             .as_mut()
@@ -173,14 +174,14 @@ impl World {
         self.oracle.exempt.insert(block);
     }
 
-    /// Completes the read of table page `index`, or the batch of table pages for `None`.
-    pub(crate) fn table_io_done(&mut self, node: usize, process: u64, index: Option<u64>) {
-        if !self.disk_responds(node, process, SimEvent::TableIoDone(node, process, index)) {
+    /// Completes the read of table pages, given by the first and their number, or the batch of pages for `None`.
+    pub(crate) fn table_io_done(&mut self, node: usize, process: u64, pages: Option<(u64, usize)>) {
+        if !self.disk_responds(node, process, SimEvent::TableIoDone(node, process, pages)) {
             return;
         }
-        if let Some(index) = index {
+        if let Some((index, count)) = pages {
             let (_, disk) = self.nodes[node].store.as_ref().unwrap();
-            let bytes = disk.read_meta(PageId::Table(index).offset(false), PAGE);
+            let bytes = disk.read_meta(PageId::Table(index).offset(false), count * PAGE);
             return self.replica_event(node, Event::TableRead { index, bytes });
         }
         // Unlike the maps, the table is not preallocated.
@@ -202,11 +203,8 @@ impl World {
     /// Checks that a crash at this moment would cause no false alarm.
     pub(crate) fn check_stored_table(&mut self, node: usize) {
         let (_, disk) = self.nodes[node].store.as_ref().unwrap();
-        if disk
-            .superblock()
-            .is_some_and(|stored| stored.checksums != Mode::Off)
-            && let Some(block) =
-                self.wrong_entry(disk, disk.blocks.all(), |region| disk.stored_dirty.get(region))
+        if let Some(frozen) = disk.table_after_restart()
+            && let Some(block) = self.wrong_entry(&disk.copy_of_table(frozen), disk.blocks.all())
         {
             self.violate(format!(
                 "n{node}: the stored checksum of block {block} is stale in a confirmed region"
@@ -229,39 +227,29 @@ impl World {
             return;
         };
         if frozen.is_intact() && !self.is_failed(node) {
-            let mut copy = self.nodes[node].store.as_ref().unwrap().1.clone();
-            frozen
-                .pages()
-                .for_each(|page| copy.put_page(page.offset, page.page.to_vec()));
-            if let Some(block) = self.wrong_entry(&copy, &data, |_| false) {
+            let copy = self.nodes[node].store.as_ref().unwrap().1.copy_of_table(frozen);
+            if let Some(block) = self.wrong_entry(&copy, &data) {
                 self.violate(format!(
                     "n{node}: the table of a snapshot is wrong for block {block}"
                 ));
             }
+        } else {
+            drop(frozen);
         }
-        drop(frozen);
         self.replica_event(node, Event::Tick);
     }
 
-    /// Returns a block of `data` that the table on `disk` calls damaged.
-    fn wrong_entry(&self, disk: &Disk, data: &[u64], is_dirty: impl Fn(u64) -> bool) -> Option<u64> {
-        let maps = TableMaps::load(SIZE, &mut |offset, len| {
-            Ok::<_, Infallible>(disk.read_meta(offset, len))
-        })
-        .unwrap();
+    /// Returns a block of `data` that `table` calls damaged.
+    fn wrong_entry(&self, table: &TableCopy, data: &[u64]) -> Option<u64> {
         (0..).zip(data.chunks(ENTRIES)).find_map(|(index, data)| {
-            let entries = if maps.occupied.get(index) {
-                decode_table_page(index, &disk.read_meta(PageId::Table(index).offset(false), PAGE))?
-            } else {
-                [0; ENTRIES]
-            };
+            let entries = table.entries(index)?;
             let blocks = (index * ENTRIES as u64..).zip(data.iter().zip(entries));
             let differing = blocks.filter(|(_, (content, entry))| {
                 Verdict::of(checksum(**content), *entry, true) == Verdict::Damaged
             });
             differing.map(|(block, _)| block).find(|block| {
                 let region = block * BLOCK / REGION;
-                !is_dirty(region) && !maps.unconfirmed.get(region) && !self.oracle.exempt.contains(block)
+                !table.maps.unconfirmed.get(region) && !self.oracle.exempt.contains(block)
             })
         })
     }

@@ -60,8 +60,8 @@ pub(crate) struct Disk {
     pub(crate) blocks: Blocks,
     writes: u64,
     meta: BTreeMap<u64, Vec<u8>>,
-    volume: VolumeId,
-    replica: ReplicaId,
+    pub(super) volume: VolumeId,
+    pub(super) replica: ReplicaId,
     pub(crate) bad: BTreeSet<u64>,
     /// What the disk returns for a block instead of its content, until the block is written.
     pub(crate) damage: BTreeMap<u64, u64>,

@@ -48,6 +48,7 @@ mod slow_disks;
 mod snapshot_rebuilds;
 mod snapshots;
 mod sweep;
+pub(crate) mod table_copy;
 mod takeovers;
 mod targeted_faults;
 mod trace;

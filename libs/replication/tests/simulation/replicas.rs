@@ -35,6 +35,8 @@ const SMALL_EXTENTS: replica::HoldPolicy = replica::HoldPolicy {
     min_dirty_regions: 1,
     max_extents: 3,
     idle_time: std::time::Duration::from_secs(2),
+    min_busy_regions: 4,
+    scattered_grace: std::time::Duration::from_secs(3),
 };
 
 impl World {
@@ -227,9 +229,9 @@ impl World {
                 disk.begin(op, action);
                 self.after(delay, SimEvent::DiskDone(node, process, op));
             }
-            Command::ReadTable { index } => {
+            Command::ReadTable { index, count } => {
                 let delay = self.rng.log_uniform(30, 10 * MS);
-                self.after(delay, SimEvent::TableIoDone(node, process, Some(index)));
+                self.after(delay, SimEvent::TableIoDone(node, process, Some((index, count))));
             }
             Command::StoreTable(pages) => {
                 let (_, disk) = self.nodes[node].store.as_mut().unwrap();

@@ -79,7 +79,7 @@ pub(crate) fn replica_command(command: &replica::Command<Data>) -> String {
             header: of,
             body,
         } => format!("c{conn} {}", header(of, body)),
-        replica::Command::ReadTable { index } => format!("read table page {index}"),
+        replica::Command::ReadTable { index, count } => format!("read {count} table pages from {index}"),
         replica::Command::CheckFreeSpace => "check free space".to_owned(),
         replica::Command::Drop { conn } => format!("drop c{conn}"),
         replica::Command::Disk { op, action } => match action {

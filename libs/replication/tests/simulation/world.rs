@@ -63,7 +63,7 @@ pub(crate) enum SimEvent {
     Accepted(u64),
     DiskDone(usize, u64, u64),
     PagesDone(usize, u64),
-    TableIoDone(usize, u64, Option<u64>),
+    TableIoDone(usize, u64, Option<(u64, usize)>),
     Damage,
     FreeSpaceChecked(usize, u64),
     /// A proposal reaches the catalogue.

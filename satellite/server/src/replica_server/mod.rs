@@ -276,6 +276,11 @@ impl Server {
         self
     }
 
+    /// Sets whether replicas may write a checksum log.
+    pub fn allow_checksum_log(&self, is_allowed: bool) {
+        lock(&self.shared.checksum_cache).allow_log(is_allowed);
+    }
+
     /// Sets how long the data threads may poll before they sleep.
     #[must_use]
     pub fn with_max_poll(self, max: Duration) -> Self {

@@ -154,6 +154,7 @@ impl Storage {
         if let Some(server) = &self.server {
             server.trust(desired.keys.clone());
             server.peers().set_plain(desired.plain);
+            server.allow_checksum_log(desired.allows_checksum_log);
         }
         // The specs that these calls change are passed to the replica server by `serve` below.
         self.prune_specs();

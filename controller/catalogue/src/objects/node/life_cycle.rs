@@ -216,7 +216,11 @@ impl Apply<'_> {
             self.index,
             name,
         );
+        let was_log_allowed = super::allows_checksum_log(self.conn).await?;
         self.run(UPDATE_NODE_INFO, values).await?;
+        if super::allows_checksum_log(self.conn).await? != was_log_allowed {
+            self.touch_all().await?;
+        }
         if node.data_address != info.data_address {
             self.run(TOUCH_OWNERS, (self.index, name)).await?;
         }

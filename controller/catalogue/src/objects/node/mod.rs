@@ -12,6 +12,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, Result, json, optional, parsed, query, statements, words};
+use crate::feature_version::CHECKSUM_LOG;
 use crate::objects::volume::Volume;
 pub use commands::*;
 
@@ -25,6 +26,8 @@ statements! {
     NODES_PAGE = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
         leaving, cordoned, offline_since, rejoins, tenant, desired, revision FROM nodes WHERE name > ? ORDER BY name LIMIT ?";
     NODES_ONLINE = "SELECT name FROM nodes WHERE online = 1";
+    NODES_WITHOUT_CHECKSUM_LOG = "SELECT name FROM nodes WHERE version GLOB '0.[1-4].*' \
+        AND EXISTS (SELECT 1 FROM pools WHERE node = nodes.name) LIMIT 1";
     /// Marks the desired state of one node as possibly changed.
     TOUCH_NODE = "UPDATE nodes SET desired = ? WHERE name = ?";
     /// `?` is a JSON list of node names.
@@ -160,6 +163,12 @@ pub fn node<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Op
 /// Loads the names of the nodes that were last recorded as online.
 pub fn nodes_online(conn: &mut SqliteConnection) -> Loading<'_, Vec<String>> {
     query(NODES_ONLINE, ()).values(conn)
+}
+
+/// Returns whether every controller, and every node with a pool, runs a release that knows the checksum log.
+pub async fn allows_checksum_log(conn: &mut SqliteConnection) -> Result<bool> {
+    let older: Vec<String> = query(NODES_WITHOUT_CHECKSUM_LOG, ()).values(conn).await?;
+    Ok(older.is_empty() && super::cluster::feature_version(conn).await? >= CHECKSUM_LOG)
 }
 
 /// Loads the nodes whose desired state may have changed after log entry `after`, each with the index of its

@@ -1,7 +1,8 @@
 //! Loading of a replica's metadata file.
 //!
 //! This is the only work of a replica that grows with its size, so a driver can do it on another thread. It
-//! reads the superblock, the dirty map and the out-of-sync maps that are in use, and keeps only their set bits.
+//! reads the superblock, the dirty map and the out-of-sync maps that are in use, and keeps only their set bits. It also
+//! replays the checksum log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +10,15 @@ use thiserror::Error;
 
 use super::{Maps, OutOfSyncMap};
 use crate::bitmap::Bitmap;
+use crate::checksum::log::Record;
 use crate::checksum::{Mode, PAGE_SPAN, TableMaps};
 use crate::ids::{ReplicaId, VolumeId};
+use crate::log_bounds::LogBounds;
 use crate::metadata_format::{
     BITS, FormatError, PAGE, PageCopy, PageId, Superblock, WORDS, decode_copy, decode_superblock, newest,
 };
-use crate::range::{ByteRange, REGION};
+use crate::range::{ByteRange, REGION, SECTOR};
+use crate::replica::table::{Pending, Replayed};
 
 /// The reason why a replica cannot be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -45,6 +49,7 @@ pub struct Metadata {
     pub(in crate::replica) id: ReplicaId,
     pub(in crate::replica) superblock: Superblock,
     pub(in crate::replica) maps: Maps,
+    pub(in crate::replica) log: Replayed,
     corrupt: Vec<CorruptPage>,
 }
 
@@ -79,11 +84,15 @@ impl Metadata {
             out_of_sync.push(Some(map));
         }
         let table = (superblock.checksums != Mode::Off).then(|| file.table_maps(superblock.size));
+        let log = file.log(superblock.log, superblock.size);
         let mut maps = Maps::new(dirty, out_of_sync, file.seqs);
         if let Some((mut table, corrupt)) = table.transpose()? {
             //= docs/dev/replication.md#K3
             if !mutation!(DirtyStaysConfirmed) {
                 table.unconfirmed.or(&maps.dirty);
+            }
+            if log.is_damaged && !mutation!(DamagedLogTrusted) {
+                table.unconfirmed = Bitmap::full(table.unconfirmed.len());
             }
             maps.adopt_table_maps(table, corrupt);
         }
@@ -92,6 +101,7 @@ impl Metadata {
             id,
             superblock,
             maps,
+            log,
             corrupt: file.corrupt,
         })
     }
@@ -163,6 +173,40 @@ impl<'a, E> PageReader<'a, E> {
             },
             corrupt,
         ))
+    }
+
+    /// Replays the log of a replica of `size` bytes.
+    //= docs/dev/replication.md#K9
+    fn log(&mut self, bounds: LogBounds, size: u64) -> Replayed {
+        let mut log = Replayed {
+            bounds,
+            ..Replayed::default()
+        };
+        let is_inside = |record: &Record| match record {
+            Record::Entry(sector, _) => *sector < size.div_ceil(SECTOR),
+            Record::Merged(index) => *index < size.div_ceil(PAGE_SPAN),
+        };
+        for position in bounds.first..bounds.end() {
+            let page = bounds.page_at(position);
+            let mut copy = |second| {
+                let records = bounds.decode_page(position, &(self.read)(page.offset(second), PAGE).ok()?);
+                records.filter(|records| records.iter().all(is_inside))
+            };
+            let records = copy(false).or_else(|| {
+                let records = copy(true);
+                let (first, second) = (true, records.is_none());
+                self.corrupt.push(CorruptPage { page, first, second });
+                records
+            });
+            if records.is_none() {
+                // The page may have replaced any earlier record.
+                (log.pending, log.is_damaged) = (Pending::default(), true);
+            }
+            for record in records.unwrap_or_default() {
+                log.pending.replay(record);
+            }
+        }
+        log
     }
 
     fn superblock(&mut self) -> Result<Superblock, LoadError<E>> {

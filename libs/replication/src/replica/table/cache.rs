@@ -1,23 +1,30 @@
-//! The table pages that a replica has in memory, within a budget that all replicas of a node share.
+//! The table pages that a replica has in memory, within a budget that all replicas of a node share. Pending entries
+//! count against it too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use crate::checksum::{ENTRIES, Entries};
 use crate::metadata_format::PAGE;
 
 /// Maximum number of pages that one call of [`Cache::trim`] visits, which bounds its delay for requests.
 const MAX_VISITS: usize = 4096;
+/// This many passing pages stay, because their readers may not have reached them.
+const MIN_PASSING: usize = 48;
 
-/// The memory limit for the cached table pages of a node. Pages that requests in flight need may exceed it.
+/// The memory limit for the checksums of a node. Pages that requests in flight need may exceed it.
 #[derive(Debug)]
 pub struct CacheBudget {
     max_pages: usize,
     pages: AtomicUsize,
     /// The number of caches that are not empty.
     users: AtomicUsize,
+    pending_bytes: AtomicUsize,
+    /// The number of tables with pending entries.
+    pending_users: AtomicUsize,
+    is_log_allowed: AtomicBool,
 }
 
 impl CacheBudget {
@@ -35,12 +42,30 @@ impl CacheBudget {
             max_pages: bytes / PAGE,
             pages: AtomicUsize::new(0),
             users: AtomicUsize::new(0),
+            pending_bytes: AtomicUsize::new(0),
+            pending_users: AtomicUsize::new(0),
+            is_log_allowed: AtomicBool::new(false),
         })
+    }
+
+    /// Sets whether entries may become pending (K9). Their log is a format that older satellites refuse.
+    pub fn allow_log(&self, is_allowed: bool) {
+        self.is_log_allowed.store(is_allowed, Relaxed);
+    }
+
+    /// The pages that the pending entries leave.
+    fn available_pages(&self) -> usize {
+        self.max_pages
+            .saturating_sub(self.pending_bytes.load(Relaxed) / PAGE)
+    }
+
+    fn pending_exceeds(&self, quarters: usize) -> bool {
+        self.pending_bytes.load(Relaxed) >= self.max_pages * (PAGE / 4) * quarters
     }
 
     /// Returns the bytes in use.
     pub fn used_bytes(&self) -> usize {
-        self.pages.load(Relaxed) * PAGE
+        self.pages.load(Relaxed) * PAGE + self.pending_bytes.load(Relaxed)
     }
 }
 
@@ -49,14 +74,18 @@ struct Cached {
     entries: Arc<Entries>,
     /// The page was used since the clock hand passed it.
     used: bool,
+    is_passing: bool,
 }
 
-/// The cached pages of one table. Eviction uses the clock algorithm.
+/// The cached pages of one table. Eviction takes the passing ones first, and then uses the clock algorithm.
 #[derive(Debug)]
 pub(super) struct Cache {
     budget: Arc<CacheBudget>,
     pages: BTreeMap<u64, Cached>,
     hand: u64,
+    /// The passing pages, the oldest first. Some may have been evicted.
+    passing: VecDeque<u64>,
+    pending_bytes: usize,
 }
 
 impl Cache {
@@ -65,6 +94,8 @@ impl Cache {
             budget,
             pages: BTreeMap::new(),
             hand: 0,
+            passing: VecDeque::new(),
+            pending_bytes: 0,
         }
     }
 
@@ -72,13 +103,54 @@ impl Cache {
         self.pages.len()
     }
 
+    /// Returns the limit of the node.
+    pub(super) fn max_pages(&self) -> usize {
+        self.budget.max_pages
+    }
+
     pub(super) fn get(&self, index: u64) -> Option<&Arc<Entries>> {
         self.pages.get(&index).map(|page| &page.entries)
     }
 
-    /// Records a use of the page. Returns whether it is cached.
-    pub(super) fn touch(&mut self, index: u64) -> bool {
-        self.pages.get_mut(&index).map(|page| page.used = true).is_some()
+    /// Records a use of the page.
+    pub(super) fn touch(&mut self, index: u64) {
+        if let Some(page) = self.pages.get_mut(&index) {
+            page.used = true;
+        }
+    }
+
+    /// Marks a page that is needed only once, so that it takes no other page's place.
+    pub(super) fn let_pass(&mut self, index: u64) {
+        if let Some(page) = self.pages.get_mut(&index) {
+            page.is_passing = true;
+            self.passing.push_back(index);
+        }
+    }
+
+    pub(super) fn set_pending_bytes(&mut self, bytes: usize) {
+        let (old, budget) = (std::mem::replace(&mut self.pending_bytes, bytes), &self.budget);
+        if old != bytes {
+            // A decrease wraps around.
+            budget.pending_bytes.fetch_add(bytes.wrapping_sub(old), Relaxed);
+            budget.pending_users.fetch_add(
+                usize::from(old == 0).wrapping_sub(usize::from(bytes == 0)),
+                Relaxed,
+            );
+        }
+    }
+
+    /// Returns whether the node has memory for more pending entries. They get up to three quarters of it.
+    pub(super) fn takes_pending(&self) -> bool {
+        self.budget.is_log_allowed.load(Relaxed) && !self.budget.pending_exceeds(3)
+    }
+
+    /// Returns whether this table has to merge. The pending entries of the node should take half of its memory, so the
+    /// tables with an average share or more begin there.
+    pub(super) fn has_too_many_pending(&self) -> bool {
+        let budget = &self.budget;
+        let has_share =
+            || self.pending_bytes * budget.pending_users.load(Relaxed) >= budget.pending_bytes.load(Relaxed);
+        self.pending_bytes > 0 && budget.pending_exceeds(2) && (has_share() || budget.pending_exceeds(3))
     }
 
     /// Returns a page for modification. A page that is not cached starts blank.
@@ -90,6 +162,7 @@ impl Cache {
             Cached {
                 entries: Arc::new([0; ENTRIES]),
                 used: true,
+                is_passing: false,
             }
         });
         Arc::make_mut(&mut page.entries)
@@ -97,19 +170,34 @@ impl Cache {
 
     /// Returns whether the node is above its limit.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.budget.pages.load(Relaxed) > self.budget.max_pages
+        self.budget.pages.load(Relaxed) > self.budget.available_pages()
     }
 
     /// Returns whether this cache has to shrink. One that has more than an equal share leaves the last eighth of the
     /// budget free, so that the others can grow.
     pub(super) fn is_too_large(&self) -> bool {
-        let shared = self.budget.max_pages - self.budget.max_pages / 8;
+        let available = self.budget.available_pages();
+        let shared = available - available / 8;
         let above_share = || self.len() * self.budget.users.load(Relaxed) > shared;
         self.budget.pages.load(Relaxed) > shared && (self.is_exhausted() || above_share())
     }
 
     /// Evicts pages that are not `needed` while the cache is too large.
     pub(super) fn trim(&mut self, needed: impl Fn(u64) -> bool) {
+        while self.passing.len() > MIN_PASSING && self.is_too_large() {
+            let Some(index) = self.passing.front().copied() else {
+                break;
+            };
+            let is_passing = self.pages.get(&index).is_some_and(|page| page.is_passing);
+            if is_passing && needed(index) && !self.is_exhausted() {
+                return;
+            }
+            self.passing.pop_front();
+            if is_passing && !needed(index) {
+                self.pages.remove(&index);
+                self.release(1);
+            }
+        }
         for _ in 0..(2 * self.len() + 2).min(MAX_VISITS) {
             if !self.is_too_large() {
                 return;
@@ -128,6 +216,7 @@ impl Cache {
 
     pub(super) fn clear(&mut self) {
         let count = std::mem::take(&mut self.pages).len();
+        self.passing = VecDeque::new();
         self.release(count);
     }
 
@@ -142,5 +231,6 @@ impl Cache {
 impl Drop for Cache {
     fn drop(&mut self) {
         self.clear();
+        self.set_pending_bytes(0);
     }
 }

@@ -1,43 +1,71 @@
-//! The checksum table of a replica: loads its pages on demand, and updates them in memory (K1).
+//! The checksum table of a replica: its pages in memory, and the entries that are pending for them (K1, K9).
+//!
+//! The current entry of a sector is its pending one, or else that of its page. A *modified* page has no pending entries.
 
 mod cache;
 mod frozen;
+mod load;
+mod log;
+mod merge;
+mod pending;
 mod write_back;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Command;
 use super::maps::Maps;
 use crate::bitmap::split;
-use crate::checksum::{ENTRIES, Entries, PAGE_SPAN, decode_table_page, decode_table_page_into, span_of};
+use crate::checksum::{ENTRIES, Entries, PAGE_SPAN, span_of};
+use crate::log_bounds::LogBounds;
 use crate::range::{ByteRange, REGION, SECTOR};
 use crate::time::Time;
 use cache::Cache;
 pub use cache::CacheBudget;
 use frozen::Freeze;
 pub use frozen::FrozenTable;
+use load::Read;
+use log::Log;
+use merge::Sweep;
+pub(super) use pending::Pending;
 use write_back::Round;
 
-/// Modified pages are written after this time, even if their regions stay dirty. After a crash, only the sectors
+/// New entries are stored after this time, even if their regions stay dirty. After a crash, only the sectors
 /// written since then have stale entries.
 const WRITE_BACK_DELAY: Duration = Duration::from_secs(30);
 /// Confirmed regions are collected for this long, so that they share their page writes.
 const CONFIRM_DELAY: Duration = Duration::from_millis(200);
-/// Maximum number of page reads in flight.
-const MAX_LOADS: usize = 64;
+/// A page that needs no read takes over its pending entries when they exceed this number.
+const MAX_PENDING_IF_READY: usize = 64;
+/// Any other page is read for that when they need more memory than it does.
+const MAX_PENDING: usize = 512;
 
 static BLANK: Entries = [0; ENTRIES];
+
+/// What the metadata of a replica had in its log.
+#[derive(Debug, Default)]
+pub(super) struct Replayed {
+    pub(super) bounds: LogBounds,
+    pub(super) pending: Pending,
+    pub(super) is_damaged: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Table {
     cache: Cache,
-    loading: BTreeSet<u64>,
+    /// The reads in flight, by their first page.
+    reads: BTreeMap<u64, Read>,
+    /// The pages that a scrub has read, and not reached yet.
+    scrubbed_ahead: Range<u64>,
     modified: BTreeSet<u64>,
+    /// The modified pages that have taken over pending entries.
+    merged: BTreeSet<u64>,
     /// The pages of the batch in flight.
     storing: BTreeSet<u64>,
+    pending: Pending,
+    log: Log,
+    sweep: Sweep,
     round: Option<Round>,
     write_back_at: Option<Time>,
     /// The bytes that the latest consecutive `Confirm` requests have covered.
@@ -49,12 +77,17 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(budget: Arc<CacheBudget>) -> Self {
+    pub(super) fn new(budget: Arc<CacheBudget>, replayed: Replayed) -> Self {
         Self {
             cache: Cache::new(budget),
-            loading: BTreeSet::new(),
+            reads: BTreeMap::new(),
+            scrubbed_ahead: 0..0,
             modified: BTreeSet::new(),
+            merged: BTreeSet::new(),
             storing: BTreeSet::new(),
+            pending: replayed.pending,
+            log: Log::new(replayed.bounds, replayed.is_damaged),
+            sweep: Sweep::default(),
             round: None,
             write_back_at: None,
             confirmed_run: 0..0,
@@ -64,101 +97,100 @@ impl Table {
         }
     }
 
+    /// Moves a table that has not been used yet to another budget.
+    pub(super) fn set_budget(&mut self, budget: Arc<CacheBudget>) {
+        self.cache = Cache::new(budget);
+    }
+
     pub(super) fn is_idle(&self) -> bool {
-        self.loading.is_empty() && self.storing.is_empty()
-    }
-
-    /// Starts to read the missing pages for `range`. Returns whether all are ready for use.
-    pub(super) fn load<P>(&mut self, range: ByteRange, maps: &Maps, out: &mut Vec<Command<P>>) -> bool {
-        let mut complete = true;
-        for index in range.units(PAGE_SPAN) {
-            if self.loading.contains(&index) {
-                complete = false;
-            } else if !self.cache.touch(index) && is_stored(index, maps) {
-                complete = false;
-                if self.loading.len() < MAX_LOADS {
-                    self.read(index, out);
-                }
-            }
-        }
-        complete
-    }
-
-    /// Starts to read the cached pages that start in `range` again. A snapshot and a restart get the stored ones, so a
-    /// scrub must see those.
-    //= docs/dev/replication.md#K1
-    pub(super) fn reread<P>(&mut self, range: ByteRange, maps: &Maps, out: &mut Vec<Command<P>>) {
-        for index in range.offset.div_ceil(PAGE_SPAN)..range.end().div_ceil(PAGE_SPAN) {
-            let is_clean = !self.modified.contains(&index) && !self.storing.contains(&index);
-            if is_clean && self.cache.get(index).is_some() && is_stored(index, maps) {
-                self.read(index, out);
-            }
-        }
-    }
-
-    fn read<P>(&mut self, index: u64, out: &mut Vec<Command<P>>) {
-        if self.loading.insert(index) {
-            out.push(Command::ReadTable { index });
-        }
-    }
-
-    /// Adds a page that was read, or has it replaced by the cached one. Returns false if it is damaged.
-    pub(super) fn loaded(&mut self, now: Time, index: u64, bytes: &[u8], maps: &mut Maps) -> bool {
-        self.loading.remove(&index);
-        if let Some(cached) = self.cache.get(index) {
-            let entries = decode_table_page(index, bytes);
-            if entries != Some(**cached) {
-                self.modified.insert(index);
-                self.write_back_at = Some(now);
-            }
-            return entries.is_some();
-        }
-        let is_intact = decode_table_page_into(index, bytes, self.cache.get_mut(index));
-        if !is_intact && !mutation!(DamagedTableTrusted) {
-            self.unconfirm(span_of(index), maps);
-        }
-        is_intact
+        self.reads.is_empty() && self.storing.is_empty() && !self.log.is_storing()
     }
 
     /// Returns the entries for `range`, whose pages are loaded.
     pub(super) fn entries(&self, range: ByteRange) -> impl Iterator<Item = u32> {
-        slots(range).flat_map(|(index, slots)| {
-            let page = self.cache.get(index).map_or(&BLANK, |page| page);
-            page.get(slots).unwrap_or_default().iter().copied()
+        slots(range).flat_map(|(index, slots)| self.entries_of(index, slots))
+    }
+
+    fn entries_of(&self, index: u64, slots: Range<usize>) -> impl Iterator<Item = u32> {
+        let page = self.cache.get(index).map_or(&BLANK, |page| page);
+        let mut pending = self.pending.get(index, slots.clone()).peekable();
+        let stored = (slots.start..).zip(page.get(slots).unwrap_or_default());
+        stored.map(move |(slot, stored)| {
+            pending
+                .next_if(|(at, _)| *at == slot)
+                .map_or(*stored, |(_, entry)| entry)
         })
     }
 
     /// Returns the offset of the first sector of `range` whose entry is not zero. Its pages are loaded.
-    pub(super) fn first_data(&self, range: ByteRange) -> Option<u64> {
-        slots(range).find_map(|(index, slots)| {
-            let entries = self.cache.get(index)?.get(slots.clone())?;
-            let slot = slots.start + entries.iter().position(|entry| *entry != 0)?;
+    pub(super) fn first_data(&self, range: ByteRange, maps: &Maps) -> Option<u64> {
+        let mut pages = slots(range).filter(|(index, _)| !self.is_blank(*index, maps));
+        pages.find_map(|(index, slots)| {
+            let slot = slots.start + self.entries_of(index, slots).position(|entry| entry != 0)?;
             Some(index * PAGE_SPAN + slot as u64 * SECTOR)
         })
     }
 
-    /// Replaces the entries for `range`, whose pages are loaded.
+    fn is_blank(&self, index: u64, maps: &Maps) -> bool {
+        self.cache.get(index).is_none() && !is_stored(index, maps) && self.pending.count(index) == 0
+    }
+
+    /// Returns whether `count` new entries for page `index` become pending. Otherwise they go into the page.
+    //= docs/dev/replication.md#K9
+    fn defers(&self, index: u64, count: usize, is_ready: bool) -> bool {
+        let limit = if is_ready {
+            MAX_PENDING_IF_READY
+        } else {
+            MAX_PENDING
+        };
+        !self.modified.contains(&index)
+            && self.cache.takes_pending()
+            && self.log.has_room(self.pending.unlogged() + count)
+            && self.pending.count(index) + count <= limit
+    }
+
+    /// Replaces the entries for `range`, after [`Table::load`] has succeeded.
     //= docs/dev/replication.md#K1
-    pub(super) fn update(&mut self, now: Time, range: ByteRange, mut entries: impl Iterator<Item = u32>) {
-        for (index, slots) in slots(range) {
+    pub(super) fn update(
+        &mut self,
+        now: Time,
+        range: ByteRange,
+        entries: impl Iterator<Item = u32>,
+        maps: &Maps,
+    ) {
+        let mut entries = entries.peekable();
+        for (index, mut slots) in slots(range) {
             // Zeroes need no page.
-            let is_blank = self.cache.get(index).is_none();
-            let mut new = slots
-                .zip(&mut entries)
-                .skip_while(|(_, entry)| is_blank && *entry == 0)
-                .peekable();
-            if new.peek().is_none() {
+            let is_blank = self.is_blank(index, maps);
+            while is_blank && !slots.is_empty() && entries.next_if_eq(&0).is_some() {
+                slots.start += 1;
+            }
+            if slots.is_empty() {
                 continue;
             }
-            let page = self.cache.get_mut(index);
-            for (slot, entry) in new {
-                if let Some(old) = page.get_mut(slot) {
-                    *old = entry;
-                }
+            // Another replica may have changed what `defers` said to `load`.
+            if !self.is_ready(index, maps) || self.defers(index, slots.len(), true) {
+                self.pending.set(index, slots, &mut entries);
+                self.sweep.note_write();
+            } else {
+                let page = self.modify(index).get_mut(slots).unwrap_or_default();
+                page.iter_mut()
+                    .zip(&mut entries)
+                    .for_each(|(old, new)| *old = new);
             }
-            self.modified.insert(index);
             self.write_back_at.get_or_insert(now + WRITE_BACK_DELAY);
         }
+    }
+
+    /// Returns a page that is ready, with its pending entries in it. The write-back stores it.
+    fn modify(&mut self, index: u64) -> &mut Entries {
+        let page = self.cache.get_mut(index);
+        if self.modified.insert(index) && self.pending.count(index) > 0 {
+            self.pending.apply(index, page);
+            self.pending.remove(index);
+            self.merged.insert(index);
+        }
+        page
     }
 
     /// Records that the entries for `range` may be stale.
@@ -200,10 +232,10 @@ impl Table {
             }
             let skipped = usize::try_from((part.start - range.offset) / SECTOR).unwrap_or(usize::MAX);
             let part_range = ByteRange::new(part.start, part.end - part.start);
-            let is_blank = |index| self.cache.get(index).is_none();
+            let is_blank = |index| self.is_blank(index, maps);
             if !entries.is_empty() || !part_range.units(PAGE_SPAN).all(is_blank) {
                 let entries = entries.iter().skip(skipped).copied();
-                self.update(now, part_range, entries.chain(std::iter::repeat(0)));
+                self.update(now, part_range, entries.chain(std::iter::repeat(0)), maps);
             }
             if self.confirmed_run.start <= region * REGION && part.end >= size.min((region + 1) * REGION) {
                 self.confirmed.insert(region);
@@ -214,6 +246,7 @@ impl Table {
 
     /// Evicts the pages that exceed the budget, except those for the `waiting` requests.
     pub(super) fn trim(&mut self, waiting: &(impl Iterator<Item = ByteRange> + Clone)) {
+        self.cache.set_pending_bytes(self.pending.bytes());
         // With few clean pages a search is slow. A write-back is due then.
         if self.is_mostly_modified() {
             return;
@@ -239,6 +272,12 @@ impl Table {
 
     pub(super) fn write_back_now(&mut self, now: Time) {
         self.write_back_at = self.write_back_at.map(|_| now);
+    }
+
+    /// Stores the new entries now, and leaves the pending ones in the log.
+    pub(super) fn close(&mut self, now: Time) {
+        self.write_back_now(now);
+        self.sweep.stop();
     }
 
     /// Returns whether new writes must wait until the batch in flight has freed memory.

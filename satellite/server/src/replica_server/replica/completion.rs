@@ -4,7 +4,6 @@ use std::io;
 
 use stor_device::{Buf, BufPool, Completion, Outcome, Reactor};
 use stor_replication::checksum::Mode;
-use stor_replication::metadata_format::PAGE;
 use stor_replication::replica::{DiskError, Event};
 use stor_replication::time::Time;
 use stor_satellite_network::payload::Data;
@@ -121,13 +120,13 @@ impl Served {
                 None
             }
             (Work::TableFlush, result) => Some(Event::TableStored { result }),
-            (Work::TableRead { index }, _) => {
-                let page = completion
+            (Work::TableRead { index, len }, _) => {
+                let pages = completion
                     .buf
-                    .filter(|_| matches!(completion.result, Ok(Outcome::Count(PAGE))));
+                    .filter(|_| matches!(completion.result, Ok(Outcome::Count(count)) if count == len));
                 Some(Event::TableRead {
                     index,
-                    bytes: page.map(|page| page.to_vec()).unwrap_or_default(),
+                    bytes: pages.map(|pages| pages.to_vec()).unwrap_or_default(),
                 })
             }
         }

@@ -52,9 +52,9 @@ pub(super) enum Work {
     Refused { op: u64 },
     /// A write of one metadata page of the current batch.
     Page,
-    /// A read of a page of the checksum table.
-    TableRead { index: u64 },
-    /// A write of one page of the current batch of the checksum table.
+    /// A read of `len` bytes of the checksum table, from page `index` on.
+    TableRead { index: u64, len: usize },
+    /// A write of adjacent pages of the current batch of the checksum table.
     TablePage,
     /// The flush that ends that batch.
     TableFlush,
@@ -307,20 +307,19 @@ impl Served {
                 Command::CheckFreeSpace => effects.check_free_space = true,
                 Command::Disk { op, action } => self.start(op, action, reactor, pool, tokens),
                 Command::StorePages(pages) => {
-                    self.map_batch.remaining = pages.len();
-                    self.store(&pages, (Work::Page, Sync::Dsync), reactor, pool, tokens);
+                    self.map_batch.remaining =
+                        self.store(pages.chunks(1), (Work::Page, Sync::Dsync), reactor, pool, tokens);
                 }
                 Command::StoreTable(pages) => {
-                    self.table_batch.remaining = pages.len();
-                    self.store(&pages, (Work::TablePage, Sync::No), reactor, pool, tokens);
+                    let runs = pages.chunk_by(|one, next| one.offset + PAGE as u64 == next.offset);
+                    self.table_batch.remaining =
+                        self.store(runs, (Work::TablePage, Sync::No), reactor, pool, tokens);
                 }
-                Command::ReadTable { index } => {
+                Command::ReadTable { index, count } => {
                     self.pending += 1;
-                    let (offset, token) = (
-                        PageId::Table(index).offset(false),
-                        tokens.token(Work::TableRead { index }),
-                    );
-                    reactor.read_at(self.meta, pool.take(PAGE), offset, PAGE, token);
+                    let (offset, len) = (PageId::Table(index).offset(false), count * PAGE);
+                    let token = tokens.token(Work::TableRead { index, len });
+                    reactor.read_at(self.meta, pool.take(len), offset, len, token);
                 }
             }
         }
@@ -404,19 +403,36 @@ impl Served {
         }
     }
 
-    fn store(
+    /// Writes each run of adjacent pages with one request. Returns the number of requests.
+    fn store<'a>(
         &mut self,
-        pages: &[StoredPage],
+        runs: impl Iterator<Item = &'a [StoredPage]>,
         (work, sync): (Work, Sync),
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
-    ) {
-        for stored in pages {
-            self.pending += 1;
-            let (buf, token) = (pool.copy_of(stored.page.as_slice()), tokens.token(work));
-            reactor.write_at(self.meta, Shared::from(buf), 0..PAGE, stored.offset, sync, token);
+    ) -> usize {
+        let mut count = 0;
+        for run in runs {
+            let (Some(first), len) = (run.first(), run.len() * PAGE) else {
+                continue;
+            };
+            let mut buf = pool.take(len);
+            for (to, stored) in buf.as_chunks_mut().0.iter_mut().zip(run) {
+                *to = *stored.page;
+            }
+            reactor.write_at(
+                self.meta,
+                Shared::from(buf),
+                0..len,
+                first.offset,
+                sync,
+                tokens.token(work),
+            );
+            count += 1;
         }
+        self.pending += count;
+        count
     }
 }
 

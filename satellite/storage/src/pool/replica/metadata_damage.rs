@@ -51,6 +51,7 @@ fn description(corrupt: &CorruptPage) -> String {
         PageId::Unconfirmed(index) => format!("{copies} of page {index} of the unconfirmed map"),
         PageId::Occupied(index) => format!("{copies} of page {index} of the occupied map"),
         PageId::Table(index) => format!("page {index} of the checksum table"),
+        PageId::Log(slot) => format!("{copies} of page {slot} of the checksum log"),
         PageId::OutOfSync(slot, index) => {
             format!("{copies} of page {index} of the out-of-sync map (slot {slot})")
         }
@@ -64,6 +65,8 @@ fn recovery(corrupt: &CorruptPage) -> &'static str {
         PageId::Unconfirmed(_) | PageId::Occupied(_) | PageId::Table(_) => {
             "the checksums of all regions that the page covers are confirmed again"
         }
+        PageId::Log(_) if corrupt.second => "all checksums of the replica are confirmed again",
+        PageId::Log(_) => "the other copy is used",
         PageId::OutOfSync(..) => {
             "all blocks that the page covers are resynced to the offline replica when it reconnects"
         }

@@ -5,12 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use stor_host::lock;
+use stor_replication::checksum::TableMaps;
+use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::replica::FrozenTable;
 
 use super::PageFile;
@@ -46,9 +49,7 @@ impl ReplicaStore {
 impl TableCopy {
     /// Copies and seals the table. `meta` is the metadata of the replica, which had `size` bytes.
     pub fn run(self, frozen: FrozenTable, meta: OwnedFd, size: u64) -> io::Result<()> {
-        self.place.store.findings(self.key, |findings| {
-            (findings.has_table, findings.unconfirmed) = (true, !frozen.maps.unconfirmed.is_clear());
-        });
+        self.note_maps(&frozen.maps);
         let Err(error) = self.copy(frozen, &PageFile(meta.into()), size) else {
             return Ok(());
         };
@@ -71,9 +72,25 @@ impl TableCopy {
         let file = self.place.create(size)?;
         file.copy_table(meta, &frozen.maps.occupied, &proceed)?;
         proceed()?;
-        file.write_pages(frozen.pages())?;
-        drop(frozen);
+        let mut read = |pages: Range<u64>| {
+            let offset = PageId::Table(pages.start).offset(false);
+            file.read(offset, pages.count() * PAGE).unwrap_or_default()
+        };
+        let mut write = |pages| {
+            if self.is_cancelled() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            file.write_pages(pages)
+        };
+        let maps = frozen.complete(&mut read, &mut write)?;
+        self.note_maps(&maps);
         self.place.seal(&file, size)
+    }
+
+    fn note_maps(&self, maps: &TableMaps) {
+        self.place.store.findings(self.key, |findings| {
+            (findings.has_table, findings.unconfirmed) = (true, !maps.unconfirmed.is_clear());
+        });
     }
 
     fn is_cancelled(&self) -> bool {
