@@ -1,7 +1,7 @@
 """Scenarios: benchmarks that take a new cluster and return named figures, for each build and each pass."""
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from statistics import median
 
@@ -30,14 +30,20 @@ def median_of(passes: list[Figures], name: str) -> float | None:
 
 
 def compare(
-    title: str, scenario: Scenario, args: argparse.Namespace, builds: list[Build], work: Path
+    title: str,
+    scenario: Scenario,
+    args: argparse.Namespace,
+    builds: list[Build],
+    work: Path,
+    settings: Mapping[str, str] | None = None,
 ) -> Outcome:
     """Runs the scenario on the builds in alternating order, and prints the medians and their ratios."""
     passes: dict[str, list[Figures]] = {build.name: [] for build in builds}
+    variables = {**(settings or {}), **(cluster.PLAIN_DATA if args.plain else {})}
     for index in range(args.passes):
         for build in reversed(builds) if index % 2 else builds:
             note(f"pass {index + 1} of {args.passes}: {build.name}")
-            with cluster.start(build, work, cluster.PLAIN_DATA if args.plain else None) as stor:
+            with cluster.start(build, work, variables) as stor:
                 passes[build.name].append(scenario(args, stor))
             # A later failure must not lose the figures of a long run.
             for name, value in passes[build.name][-1].items():

@@ -33,9 +33,9 @@ def slow_link(mbits: int) -> Iterator[None]:
 
 
 @contextmanager
-def slow_disks(stor: Cluster, iops: int) -> Iterator[None]:
-    """Allows each storage node `iops` reads and as many writes per second."""
-    disk = disk_of(stor.dir)
+def slow_disks(stor: Cluster, iops: int, path: Path | None = None) -> Iterator[None]:
+    """Allows each storage node `iops` reads and as many writes per second, by default on its pool's disk."""
+    disk = disk_of(path or stor.dir)
     with ExitStack() as stack:
         for node in STORAGE_NODES:
             group = stack.enter_context(control_group(node))
