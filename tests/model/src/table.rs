@@ -146,6 +146,11 @@ pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
         "client I/O has priority over a scrub",
         "This is a rate limit, and the model has no time",
     ),
+    (
+        "K9",
+        "entries are logged, and merged later",
+        "The log only changes where an entry is stored, and the model stores it in one step",
+    ),
 ];
 
 /// Disables each rule in turn. Returns the table of results and the page of counterexamples.

@@ -37,6 +37,18 @@ fn damaged_sector_fails_until_it_is_written_and_counts_once() {
 }
 
 #[test]
+fn hole_is_reported_as_data_if_its_page_or_a_pending_entry_says_so() {
+    let mut stack = written(&[A]);
+    stack.node(A).disk.has_exact_holes = true;
+    stack.write(1500, &[5]);
+    for (sector, is_hole) in [(1, false), (1500, false), (700, true)] {
+        stack.damage(A, sector, 0);
+        stack.submit(Request::Extents(block(sector))).unwrap();
+        assert_eq!(stack.extents[0].hole, is_hole, "sector {sector}");
+    }
+}
+
+#[test]
 fn transient_mismatch_is_not_an_error() {
     let mut stack = written(&[A]);
     stack.damage(A, 0, 99);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use stor_replication::body::Body;
 use stor_replication::checksum::Mode;
 use stor_replication::engine::{self, Engine, IoError, LinkId, Request, Start};
+use stor_replication::extents::Extent;
 use stor_replication::ids::{ConnId, Epoch, IoId, ReplicaId, ScrubRun};
 use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::ByteRange;
@@ -43,6 +44,8 @@ pub(crate) struct Stack {
     now: Time,
     queue: VecDeque<Queued>,
     result: Option<Result<Option<Data>, IoError>>,
+    /// The result of the last request for extents.
+    pub(crate) extents: Vec<Extent>,
     next_id: u64,
     /// The number of surveys that the engine has asked for.
     pub(crate) surveys: u64,
@@ -89,6 +92,7 @@ impl Stack {
             now: at(0),
             queue: VecDeque::new(),
             result: None,
+            extents: Vec::new(),
             next_id: 0,
             surveys: 0,
             has_old_replicas: false,
@@ -283,7 +287,10 @@ impl Stack {
                     });
                 }
                 engine::Command::Complete { result, .. } => self.result = Some(result),
-                engine::Command::CompleteExtents { .. } | engine::Command::StateChanged => {}
+                engine::Command::CompleteExtents { extents, .. } => {
+                    (self.result, self.extents) = (Some(Ok(None)), extents);
+                }
+                engine::Command::StateChanged => {}
             }
         }
     }
