@@ -254,11 +254,12 @@ fn checksum_log_waits_for_the_last_satellite_and_0_4_0_opens_it_only_when_it_is_
                 cluster.install(&programs)?;
             }
             cluster.start_again(&[node])?;
-            cluster.install_this_build()?;
             wait::until(wait::LONG, "the leader knows its version", || {
                 let version = cluster.run(cluster.client().node(node))?.version;
                 Ok(version.is_some_and(|version| (version == "0.4.0") == is_old))
-            })
+            })?;
+            // Only now has the start script surely run the program.
+            cluster.install_this_build()
         };
         restart("s2", true)?;
         ensure!(
