@@ -117,6 +117,16 @@ impl Bitmap {
         self.put_range(range, true)
     }
 
+    /// Sets all bits in `range`. Once the bitmap may take `max_bytes`, it sets the neighbours that save it more words.
+    pub fn set_at_least(&mut self, range: Range<u64>, max_bytes: usize) {
+        for (index, part) in split(range, CHUNK_BITS) {
+            let has_room = (self.chunks.len() as u64) < max_bytes as u64 / (CHUNK_WORDS * 8);
+            let is_exact = has_room || self.chunks.contains_key(&index);
+            let whole = index * CHUNK_BITS..(index + 1) * CHUNK_BITS;
+            self.set_range(if is_exact { part } else { whole });
+        }
+    }
+
     /// Clears all bits in `range`.
     pub fn clear_range(&mut self, range: Range<u64>) {
         self.put_range(range, false);
@@ -318,6 +328,15 @@ mod tests {
         assert_eq!((chunks_with_words(&map), map.count()), (1, bits - 1));
         map.clear_range(0..u64::MAX);
         assert_eq!(map, Bitmap::new(bits));
+    }
+
+    #[test]
+    fn bitmap_at_its_memory_limit_sets_whole_chunks() {
+        let mut map = Bitmap::new(4 * CHUNK_BITS);
+        for bit in [0, CHUNK_BITS, 2 * CHUNK_BITS, 5] {
+            map.set_at_least(bit..bit + 1, 4096);
+        }
+        assert_eq!((chunks_with_words(&map), map.count()), (2, 3 + CHUNK_BITS));
     }
 
     #[test]

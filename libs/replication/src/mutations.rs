@@ -309,6 +309,10 @@ mod list {
         DamageCopiedUnmarked "K8" "damaged data is copied with a valid checksum";
         TargetNotSalvaged "K8" "a resync overwrites the last good copy with damaged data";
         StaleEntryExpected "K8" "an unconfirmed entry identifies the good copy of a sector";
+        NoRecheck "K10" "a resync overwrites verified data with unverified data";
+        WriteRechecked "K10" "a returning replica undoes a write that it has missed";
+        ReadRechecked "K10" "a returning replica undoes a write that a client has read";
+        LossRechecked "K10" "a returning replica undoes a write that it has lost with its cache";
     }
 
     thread_local! {

@@ -1,4 +1,4 @@
-//! A second model, for the checksum rules K1 to K8: one sector on two replicas.
+//! A second model, for the checksum rules K1 to K8 and K10: one sector on two replicas.
 //!
 //! The main model shows that fencing, leases and membership changes are correct, so here each of them is one step.
 //! A sector's content stands for its checksum: 0 is zeroes, and each write has the next number.
@@ -32,6 +32,12 @@ pub enum Shortcut {
     DamageNotMarked,
     /// K8: a resync does not look for the good copy on its target.
     TargetNotSalvaged,
+    /// K10: a resync overwrites its target without a recheck.
+    NoRecheck,
+    /// K10: a sector is rechecked after a client has written or read it.
+    SettledRechecked,
+    /// K10: a target that has lost unflushed writes counts as recent.
+    LossRechecked,
 }
 
 /// A broken promise.
@@ -86,6 +92,8 @@ struct State {
     replicas: [Replica; 2],
     /// The second replica has left the in-sync set.
     degraded: bool,
+    /// This engine has removed it, and the sector is not settled. The value says that a lost cache does not matter.
+    absence: Option<bool>,
     divergent: bool,
     /// This engine's start detected that both replicas lost power.
     common_loss: bool,
@@ -126,13 +134,24 @@ impl Rules {
         }
     }
 
+    fn settle(&self, state: State) -> State {
+        State {
+            absence: state.absence.filter(|_| self.takes(Shortcut::SettledRechecked)),
+            ..state
+        }
+    }
+
     /// Appends the states after client requests and the write-back.
     fn requests(&self, state: State, next: &mut Vec<State>) {
         let members = 2 - usize::from(state.degraded);
+        if state.degraded && !state.replicas[0].data.damaged {
+            // A read while the second replica is away.
+            next.push(self.settle(state).with(0, |one| one.owed = one.data.content));
+        }
         if state.writes < WRITES {
             let mut after = State {
                 writes: state.writes + 1,
-                ..state
+                ..self.settle(state)
             };
             for replica in &mut after.replicas[..members] {
                 replica.write(Sector {
@@ -193,8 +212,10 @@ impl Rules {
             faults: state.faults + 1,
             ..state
         };
-        next.extend((!state.divergent).then_some(State {
+        let second = state.replicas[1];
+        next.extend((!state.divergent && !state.degraded).then_some(State {
             degraded: true,
+            absence: Some(!second.lost && second.data == second.durable),
             ..state
         }));
         state.start_engine([false; 2], next);
@@ -238,20 +259,24 @@ impl Rules {
     fn read(&self, mut state: State, first: usize) -> Result<Option<State>, Violation> {
         let (own, other) = (state.replicas[first], state.replicas[1 - first]);
         let verdict = self.verdict(&own);
-        let other_verdict = if state.degraded {
+        let is_asked = |is_durable| !other.lost || is_durable || self.takes(Shortcut::LossRechecked);
+        let other_verdict = if state.degraded && !state.absence.is_some_and(is_asked) {
             Verdict::Damaged
         } else {
             self.verdict(&other)
         };
-        let is_recent = !other.lost || state.common_loss || self.takes(Shortcut::VerifiedOutranks);
+        let is_recent =
+            state.degraded || !other.lost || state.common_loss || self.takes(Shortcut::VerifiedOutranks);
+        let ignores_other =
+            self.takes(Shortcut::UnverifiedTrusted) || state.degraded && self.takes(Shortcut::NoRecheck);
         let has_better = other_verdict == Verdict::Verified && is_recent;
         let (data, owed) = match verdict {
-            Verdict::Damaged if state.degraded => return self.salvage(state).map(Some),
+            Verdict::Damaged if state.degraded && other_verdict == Verdict::Damaged => {
+                return self.salvage(state).map(Some);
+            }
             Verdict::Damaged if other_verdict == Verdict::Damaged => return Ok(None),
             Verdict::Damaged => (other.data, other.owed),
-            Verdict::Unverified if has_better && !self.takes(Shortcut::UnverifiedTrusted) => {
-                (other.data, own.owed)
-            }
+            Verdict::Unverified if has_better && !ignores_other => (other.data, own.owed),
             _ => (own.data, own.owed),
         };
         if data.damaged {
@@ -279,6 +304,7 @@ impl Rules {
         Ok(Some(State {
             divergent: false,
             degraded: false,
+            absence: None,
             common_loss: false,
             ..state
         }))
@@ -303,6 +329,7 @@ impl Rules {
         (target.durable, target.owed, target.lost) = (target.data, source.owed, false);
         Ok(State {
             degraded: false,
+            absence: None,
             ..state
         })
     }
@@ -352,8 +379,19 @@ impl State {
         self
     }
 
-    /// Starts an engine that finds that the replicas in `cut` have lost power. The oldest loss ranks highest (R8).
+    /// Starts an engine that finds that the replicas in `cut` have lost power. The oldest loss ranks highest (R8). The
+    /// second replica may also return too late for the start.
     fn start_engine(mut self, cut: [bool; 2], next: &mut Vec<Self>) {
+        if self.degraded && !cut[0] && cut[1] {
+            // The engine can outlive the absent replica.
+            next.push(self.with(1, |one| one.lost = true));
+        } else if !self.degraded {
+            let mut late = self.with(1, |one| one.lost |= cut[1]);
+            (late.degraded, late.divergent, late.common_loss) = (true, false, false);
+            (late.absence, late.replicas[0].lost) = (Some(cut[0]), false);
+            next.push(late);
+        }
+        self.absence = None;
         self.divergent = !self.degraded && self.replicas.iter().any(|replica| replica.dirty);
         self.common_loss = self.divergent && cut == [true; 2];
         let ranks = [0, 1].map(|at| {

@@ -197,6 +197,9 @@ fn checksum_rules_hold_and_each_shortcut_fails_as_documented() {
         Shortcut::ConfirmedUncompared,
         Shortcut::DamageNotMarked,
         Shortcut::TargetNotSalvaged,
+        Shortcut::NoRecheck,
+        Shortcut::SettledRechecked,
+        Shortcut::LossRechecked,
     ] {
         let violation = checksums::search(Some(shortcut)).expect_err("the shortcut fails");
         let row = format!("`{shortcut:?}` | `{violation:?}` |");

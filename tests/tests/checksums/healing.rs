@@ -39,6 +39,30 @@ fn damage_on_both_replicas_is_healed_after_an_engine_crash() -> anyhow::Result<(
     })
 }
 
+#[test]
+fn the_node_that_returns_last_from_a_crash_of_both_heals_the_other() -> anyhow::Result<()> {
+    with_damage(|cluster| {
+        let volume = Volume::create(cluster, "db1", SIZE, &BOTH)?;
+        let medium = volume.attach_socket()?;
+        let history = volume.fill(&medium, SLOTS)?;
+        wait_clean(volume)?;
+        let (data, mut handle) = (volume.files("s1")?.0, medium.open()?);
+        let (first, good) = (read(&data, 0)?, read(&data, 64)?);
+        // The crash leaves the region of this write unconfirmed.
+        handle.write(0, &first)?;
+        cluster.kill(&BOTH)?;
+        flip(&data, 64)?;
+        cluster.start_again(&["s1"])?;
+        handle.write(0, &first)?;
+        volume.wait_membership("s2", false)?;
+        cluster.start_again(&["s2"])?;
+        volume.wait_membership("s2", true)?;
+        ensure!(read(&data, 64)? == good, "the damage on s1 was not healed");
+        drop(handle);
+        volume.verify_and_detach(CLIENT, &medium, history)
+    })
+}
+
 /// Finds a mismatch in `db1`, clones it to `copy`, takes a snapshot, repairs the mismatch and rolls back.
 fn clone_and_roll_back(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     volume.fill(&volume.attach_socket()?, SLOTS)?;

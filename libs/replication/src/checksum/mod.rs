@@ -1,4 +1,4 @@
-//! Checksums at rest: a CRC32C for each sector, and the table that stores them (K1 to K9).
+//! Checksums at rest: a CRC32C for each sector, and the table that stores them (K1 to K10).
 //!
 //! The table is part of the [metadata file](crate::metadata_format), together with two maps:
 //!

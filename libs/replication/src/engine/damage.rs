@@ -22,6 +22,10 @@ pub(super) struct Answer<P> {
 }
 
 impl<P: Payload> Answer<P> {
+    pub(super) fn is_unverified(&self) -> bool {
+        self.flags & flags::UNVERIFIED != 0
+    }
+
     fn differs_from(&self, other: &Self) -> bool {
         self.data.checksums().ne(other.data.checksums())
     }
@@ -134,7 +138,7 @@ impl<P: Payload> Engine<P> {
         answer: Answer<P>,
         excluded: u16,
     ) -> Step<P> {
-        let is_unchecked = search.answers.is_empty() && answer.flags & flags::UNVERIFIED == 0;
+        let is_unchecked = search.answers.is_empty() && !answer.is_unverified();
         if answer.flags & flags::VERIFIED != 0 || is_unchecked || mutation!(UnverifiedTrusted) {
             let wrong = search
                 .answers

@@ -10,6 +10,7 @@ use super::membership::slow_replica::Speed;
 use super::message::{Purpose, Sent};
 use super::pending::Pending;
 use super::resync::Resync;
+use super::resync::recheck::Absence;
 use super::silence::Probe;
 use super::state::ReplicaCounters;
 use super::{Command, LinkId, REQUEST_DEADLINE, Timeouts, UNREACHABLE_AFTER};
@@ -111,6 +112,8 @@ pub(super) struct Peer<P> {
     pub(super) has_unconfirmed: bool,
     /// The sectors that no source could read for a resync of this replica (K8).
     pub(super) unreadable: LostSectors,
+    /// Set while the replica is absent, if this engine has removed it (K10).
+    pub(super) absence: Option<Absence>,
     pub(super) write_latency: Latency,
     /// The same without the waits that load causes.
     pub(super) write_service_time: Latency,
@@ -164,6 +167,7 @@ impl<P> Peer<P> {
             has_checksums: false,
             has_unconfirmed: false,
             unreadable: LostSectors::default(),
+            absence: None,
             write_latency: Latency::default(),
             write_service_time: Latency::default(),
             speed: Speed::default(),

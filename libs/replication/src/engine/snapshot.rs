@@ -328,6 +328,8 @@ impl<P: Payload> Engine<P> {
     }
 
     fn quiesce_writes(&mut self, now: Time) {
+        // A snapshot shows every sector (K10).
+        self.settle_all();
         let view = self.row.view;
         if let Some(attempt) = &mut self.snapshots.attempt {
             attempt.quiesced_since = Some(now);

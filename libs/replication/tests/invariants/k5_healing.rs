@@ -181,6 +181,8 @@ fn resync_keeps_the_last_good_copy_on_its_target() {
     let mut stack = degraded();
     stack.damage(A, 2, 99);
     stack.node(A).disk.bad.insert(3);
+    // The new engine does not know what B has missed (K10).
+    stack.crash_engine();
     resync(&mut stack);
     assert_eq!(stack.read(0, 4), Ok(vec![1, 5, 3, 4]));
 }

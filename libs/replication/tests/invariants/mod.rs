@@ -24,6 +24,7 @@ mod g4_resync_window;
 mod g5_resync_slots;
 mod g6_slow_replica;
 mod h1_switchover;
+mod k10_recheck;
 mod k1_checksum_table;
 mod k5_healing;
 mod k9_checksum_log;

@@ -51,6 +51,8 @@ pub(crate) struct Stack {
     pub(crate) surveys: u64,
     /// The replicas reject the confirmation of a hole, as those of release 0.4.0 do.
     pub(crate) has_old_replicas: bool,
+    /// Resyncs wait in the queue of their node (G5).
+    pub(crate) withholds_resync_slots: bool,
 }
 
 impl Stack {
@@ -96,6 +98,7 @@ impl Stack {
             next_id: 0,
             surveys: 0,
             has_old_replicas: false,
+            withholds_resync_slots: false,
         };
         for id in members {
             stack.restart(*id);
@@ -161,12 +164,17 @@ impl Stack {
         self.queue.push_back(Queued::Engine(event));
     }
 
-    pub(crate) fn submit(&mut self, request: Request<Data>) -> Result<Option<Data>, IoError> {
+    /// Submits a request without waiting for it.
+    pub(crate) fn begin(&mut self, request: Request<Data>) {
         self.next_id += 1;
         self.tell_engine(engine::Event::Submit {
             io: IoId(self.next_id),
             request,
         });
+    }
+
+    pub(crate) fn submit(&mut self, request: Request<Data>) -> Result<Option<Data>, IoError> {
+        self.begin(request);
         let result = (0..500).find_map(|_| {
             self.run(10);
             self.result.take()
@@ -301,7 +309,13 @@ impl Stack {
             replica.step(now, event, &mut out);
         }
         for command in out {
-            if let Command::Reply { conn, header, body } = command {
+            if let Command::Reply {
+                conn,
+                mut header,
+                body,
+            } = command
+            {
+                header.offset += u64::from(self.withholds_resync_slots && header.kind == Kind::Ping);
                 self.tell_engine(engine::Event::Response {
                     replica,
                     link: LinkId(conn.0),

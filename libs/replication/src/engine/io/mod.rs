@@ -457,6 +457,9 @@ impl<P: Payload> Engine<P> {
         }
         if !state.is_partial_write() {
             self.tracker.end(now, range);
+            if !mutation!(WriteRechecked) {
+                self.settle(range);
+            }
         }
         self.unlock_write(now, io, out);
     }

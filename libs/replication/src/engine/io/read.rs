@@ -43,9 +43,7 @@ impl<P: Payload> Engine<P> {
         let hole = kind == Kind::Extents && mutation!(HoleUnrepaired);
         if overlaps_divergent(&self.divergent, range) && !mutation!(ReadUnrepaired) && !hole {
             // The range became divergent after the read started, because a replica lost its write cache.
-            (state.search, state.pieces) = (Search::default(), Vec::new());
-            self.unlock(now, Holder::Io(io), out);
-            return self.begin(now, io, out);
+            return self.restart_read(now, io, out);
         }
         let best = self.batch_read_source(now, failed, part.len);
         self.renew_leases(now, out);
@@ -68,8 +66,23 @@ impl<P: Payload> Engine<P> {
             {
                 self.issue_read(now, io, out);
             }
-            None => self.fail_unreadable(now, io, part, out),
+            None => {
+                if self.begin_recheck(now, (part, range), out) {
+                    self.restart_read(now, io, out);
+                } else {
+                    self.fail_unreadable(now, io, part, out);
+                }
+            }
         }
+    }
+
+    /// Drops what a read has found, and lets it queue for its lock again.
+    fn restart_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
+        if let Some(state) = self.ios.get_mut(&io) {
+            (state.search, state.pieces) = (Search::default(), Vec::new());
+        }
+        self.unlock(now, Holder::Io(io), out);
+        self.begin(now, io, out);
     }
 
     pub(super) fn fail_unreadable(
@@ -100,10 +113,14 @@ impl<P: Payload> Engine<P> {
         // A partial write that waited for an offline replica would block the resync that replaces it (R12).
         let excluded = if is_read { 0 } else { self.disconnected_mask() };
         let step = self.weigh(&mut search, range, answer, excluded);
+        let part = search.part(range);
+        let is_doubtful = is_read && matches!(&step, Step::Take(answer, _) if answer.is_unverified());
+        if is_doubtful && self.begin_recheck(now, (part, range), out) {
+            return self.restart_read(now, io, out);
+        }
         let Some(state) = self.ios.get_mut(&io) else {
             return;
         };
-        let part = search.part(range);
         state.search = search;
         match step {
             Step::Ask(replica) => {
@@ -220,11 +237,30 @@ impl<P: Payload> Engine<P> {
         let hole = |io: &Io<P>| matches!(io.request, Request::Extents(_));
         let hole = mutation!(HoleUnleased) && self.ios.get(&io).is_some_and(hole);
         if self.leases_valid(now) || mutation!(LeaseNotChecked) || hole {
+            if !mutation!(ReadRechecked) {
+                self.settle_seen(io);
+            }
             let data = self.ios.get_mut(&io).and_then(|state| state.data.take());
             return self.finish(now, io, Ok(data), out);
         }
         self.awaiting_leases.push(io);
         self.renew_leases(now, out);
+    }
+
+    /// Settles what a client learns from a read, or the holes that it learns from an extent query (K10).
+    fn settle_seen(&mut self, io: IoId) {
+        let Some(state) = self.ios.get(&io) else { return };
+        let range = state.range().unwrap_or_default();
+        let Some(extents) = state.extents.clone() else {
+            return self.settle(range);
+        };
+        let mut offset = range.offset;
+        for extent in extents {
+            if extent.hole {
+                self.settle(ByteRange::new(offset, extent.length.into()));
+            }
+            offset += u64::from(extent.length);
+        }
     }
 
     pub(in crate::engine) fn release_waiting_reads(&mut self, now: Time, out: &mut Vec<Command<P>>) {

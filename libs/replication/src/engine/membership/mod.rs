@@ -502,6 +502,7 @@ impl<P: Payload> Engine<P> {
     /// Handles the removal of a replica from the in-sync set. Its pending requests are dropped, and it needs
     /// a resync when it reconnects.
     fn on_removed(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+        self.begin_absence(replica);
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };

@@ -36,6 +36,8 @@ pub(in crate::engine) enum Reason {
     ReadRepair(ReplicaId),
     /// This out-of-sync replica missed writes to the range.
     Resync(ReplicaId),
+    /// The resync target may have better data than the in-sync replicas (K10).
+    Recheck,
     /// A scrub found that the replicas in the mask `targets` differ from `source`. With `accept`, damaged
     /// content is copied too.
     Scrub {
@@ -155,6 +157,7 @@ impl<P: Payload> Engine<P> {
         let source = match reason {
             Reason::Repair => self.repair_source(now, failed, out),
             Reason::ReadRepair(replica) => self.any_source(range, failed, Some(replica)),
+            Reason::Recheck => self.any_source(range, failed, None),
             //= docs/dev/replication.md#R12
             Reason::Resync(_) if mutation!(PassFromAnyone) => self.any_source(range, failed, None),
             Reason::Resync(_) => self.any_source(range, failed | self.missing_writes_mask(range), None),
@@ -162,7 +165,7 @@ impl<P: Payload> Engine<P> {
         };
         let no_source_left = match reason {
             // These jobs do not wait for a source. A later read or scrub finds the problem again.
-            Reason::ReadRepair(_) | Reason::Scrub { .. } => true,
+            Reason::ReadRepair(_) | Reason::Scrub { .. } | Reason::Recheck => true,
             Reason::Repair => {
                 !self
                     .in_sync_peers()
@@ -229,13 +232,7 @@ impl<P: Payload> Engine<P> {
         let waits = |job: &CopyJob<P>| job.reason == Reason::Resync(target) && job.stage == Stage::Locking;
         let jobs = self.copies.iter().filter(|(_, job)| waits(job));
         let waiting: Vec<u64> = jobs.map(|(id, _)| *id).collect();
-        // Keep the FIFO order while all in-sync replicas are connected and no write is rejected or deferred.
-        let all_healthy = || {
-            self.in_sync_peers().all(|(_, peer)| peer.is_open())
-                && self.rejected_writes().is_empty()
-                && self.ios.values().all(|state| state.deferred == 0)
-        };
-        if waiting.is_empty() || all_healthy() || mutation!(NothingPassed) {
+        if waiting.is_empty() || self.can_all_write() || mutation!(NothingPassed) {
             return;
         }
         let stalled = self.stalled_writes();
@@ -245,6 +242,13 @@ impl<P: Payload> Engine<P> {
                 self.copy_locked(now, id, out);
             }
         }
+    }
+
+    /// Returns whether all in-sync replicas are connected, and no write is rejected or deferred.
+    pub(super) fn can_all_write(&self) -> bool {
+        self.in_sync_peers().all(|(_, peer)| peer.is_open())
+            && self.rejected_writes().is_empty()
+            && self.ios.values().all(|state| state.deferred == 0)
     }
 
     /// Handles a response from the source or a target of a copy job.
@@ -299,7 +303,7 @@ impl<P: Payload> Engine<P> {
             // A replica that knows of the damage keeps its own content and entry.
 .filter(|(_, peer)| !damaged || peer.bit & failed == 0)
             .filter(|(replica, peer)| match reason {
-                Reason::Repair => self.is_in_sync(**replica) && Some(**replica) != source,
+                Reason::Repair | Reason::Recheck => self.is_in_sync(**replica) && Some(**replica) != source,
                 Reason::Scrub { targets, .. } => {
                     let is_target = peer.bit & targets != 0 && Some(**replica) != source;
                     is_target && self.is_in_sync(**replica) && peer.is_open()
@@ -321,7 +325,7 @@ impl<P: Payload> Engine<P> {
         // damaged data as its source.
         let fua = match reason {
             Reason::Scrub { .. } => !mutation!(ScrubUnflushed),
-            Reason::ReadRepair(_) => true,
+            Reason::ReadRepair(_) | Reason::Recheck => true,
             Reason::Repair => failed != 0,
             Reason::Resync(_) => false,
         };
@@ -394,6 +398,7 @@ impl<P: Payload> Engine<P> {
         match job.reason {
             //= docs/dev/replication.md#R9
             Reason::Repair if job.invalidated => {}
+            Reason::Recheck => {}
             Reason::Repair => {
                 self.counters.repaired_bytes += job.range.len;
                 self.divergent.clear_range(job.range.blocks());
@@ -434,7 +439,7 @@ impl<P: Payload> Engine<P> {
             Reason::Resync(replica) => self.abort_resync(now, replica, out),
             // The block stays unreadable on that replica. Removing the replica would require a resync of the
             // rest.
-            Reason::ReadRepair(_) | Reason::Scrub { .. } => {}
+            Reason::ReadRepair(_) | Reason::Scrub { .. } | Reason::Recheck => {}
             // The replicas that can read the block may hold older data than was acknowledged to the client.
             // No read may return that data.
             Reason::Repair

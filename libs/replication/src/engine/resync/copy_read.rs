@@ -8,7 +8,7 @@ use crate::engine::message::Purpose;
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
 use crate::time::Time;
-use crate::wire::{Kind, flags};
+use crate::wire::Kind;
 
 impl<P: Payload> Engine<P> {
     //= docs/dev/replication.md#K5
@@ -19,17 +19,21 @@ impl<P: Payload> Engine<P> {
         answer: Answer<P>,
         out: &mut Vec<Command<P>>,
     ) {
+        let is_in_sync = self.is_in_sync(answer.replica);
         let Some(job) = self.copies.get_mut(&id) else {
             return;
         };
         if job.salvage.is_some() {
             return self.on_salvage_answer(now, id, Some(answer), out);
         }
+        if job.reason == Reason::Recheck && !is_in_sync {
+            return self.on_recheck_answer(now, id, answer, out);
+        }
         let (range, part, reason) = (job.range, job.current_range(), job.reason);
         let mut search = std::mem::take(&mut job.search);
         let excluded = match reason {
             Reason::Repair => 0,
-            Reason::ReadRepair(_) => self.disconnected_mask(),
+            Reason::ReadRepair(_) | Reason::Recheck => self.disconnected_mask(),
             Reason::Resync(_) if !self.is_starting() => {
                 self.disconnected_mask() | self.missing_writes_mask(part)
             }
@@ -49,17 +53,22 @@ impl<P: Payload> Engine<P> {
             }
             Step::Wait => job.source = None,
             Step::Narrowed => self.copy_locked(now, id, out),
+            Step::Take(answer, _) if reason == Reason::Recheck => {
+                self.ask_recheck_target(now, id, Some(answer), out);
+            }
             Step::Take(answer, _) => {
                 job.source = Some(answer.replica);
                 // Unverified data replaces only what is known to be bad.
                 if let Reason::ReadRepair(target) = reason
                     && let Some(peer) = self.peers.get(&target).filter(|peer| peer.has_checksums)
                     && job.search.failed & peer.bit == 0
-                    && (answer.replica == target || answer.flags & flags::UNVERIFIED != 0)
+                    && (answer.replica == target || answer.is_unverified())
                 {
                     return self.skip_part(now, id, out);
                 }
-                self.write_copy(now, id, Some(answer.data), out);
+                if !(answer.is_unverified() && self.copy_after_recheck(now, id, out)) {
+                    self.write_copy(now, id, Some(answer.data), out);
+                }
             }
         }
     }
@@ -94,15 +103,19 @@ impl<P: Payload> Engine<P> {
 
     /// Handles a part for which no source is left.
     pub(super) fn on_no_source(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
-        let job = self.copies.get(&id);
-        if job.is_some_and(|job| matches!(job.reason, Reason::ReadRepair(_)) && job.search.failed != 0) {
-            self.skip_part(now, id, out);
-        } else if !self.begin_salvage(now, id, out) {
-            self.abandon_copy(now, id, out);
+        let Some(job) = self.copies.get(&id) else { return };
+        match job.reason {
+            Reason::ReadRepair(_) if job.search.failed != 0 => self.skip_part(now, id, out),
+            Reason::Recheck => self.ask_recheck_target(now, id, None, out),
+            _ => {
+                if !self.copy_after_recheck(now, id, out) && !self.begin_salvage(now, id, out) {
+                    self.abandon_copy(now, id, out);
+                }
+            }
         }
     }
 
-    fn skip_part(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
+    pub(super) fn skip_part(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
         if self
             .copies
             .get_mut(&id)

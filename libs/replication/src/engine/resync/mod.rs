@@ -16,6 +16,7 @@ pub(super) mod copy;
 mod copy_read;
 pub(super) mod full_source;
 pub(super) mod out_of_sync_maps;
+pub(super) mod recheck;
 pub(super) mod repair;
 pub(super) mod repair_compare;
 pub(super) mod repair_source;
@@ -442,6 +443,7 @@ impl<P: Payload> Engine<P> {
         };
         peer.joined = Some(now);
         peer.timed_out = false;
+        peer.absence = None;
         peer.dirty.get_or_insert_default();
         if let Some(resync) = peer.resync.take() {
             for region in resync.regions.iter() {

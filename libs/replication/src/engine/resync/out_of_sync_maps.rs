@@ -110,7 +110,7 @@ impl<P: Payload> Engine<P> {
     /// Returns the membership version that removed `target`, at which its out-of-sync map must start. Returns
     /// `None` if a full resync is needed, for example because its superblock is older than its last join or
     /// its removal.
-    fn removed_at_config(&self, target: ReplicaId) -> Option<ConfigSeq> {
+    pub(super) fn removed_at_config(&self, target: ReplicaId) -> Option<ConfigSeq> {
         let member = self.row.replicas.get(&target)?;
         if self.is_rolled_back(target, member.milestone) {
             return None;

@@ -54,7 +54,7 @@ impl<P: Payload> Engine<P> {
                         .iter()
                         .all(|replica| self.scrub_source(*replica, range, 0).is_some())
             }
-            Reason::ReadRepair(_) => false,
+            Reason::ReadRepair(_) | Reason::Recheck => false,
         };
         if !possible || range.len != SECTOR || job.search.failed == 0 {
             return false;
@@ -125,7 +125,7 @@ impl<P: Payload> Engine<P> {
             }
             // A replica that could not be read may have the only good copy.
             Reason::Repair => salvage.content.is_some() && !salvage.incomplete,
-            Reason::Scrub { .. } | Reason::ReadRepair(_) => true,
+            Reason::Scrub { .. } | Reason::ReadRepair(_) | Reason::Recheck => true,
         };
         self.lost.add(range.offset);
         if may_write {
