@@ -112,11 +112,9 @@ impl Cache {
         self.pages.get(&index).map(|page| &page.entries)
     }
 
-    /// Records a use of the page.
-    pub(super) fn touch(&mut self, index: u64) {
-        if let Some(page) = self.pages.get_mut(&index) {
-            page.used = true;
-        }
+    /// Records a use of the page. Returns whether it is cached.
+    pub(super) fn touch(&mut self, index: u64) -> bool {
+        self.pages.get_mut(&index).map(|page| page.used = true).is_some()
     }
 
     /// Marks a page that is needed only once, so that it takes no other page's place.

@@ -39,8 +39,8 @@ impl Table {
         let (range, is_write) = (header.range(), matches!(header.kind, Kind::Write | Kind::Zero));
         let mut complete = true;
         for (index, slots) in slots(range) {
-            self.cache.touch(index);
-            if self.is_ready(index, maps) || is_write && self.defers(index, slots.len(), false) {
+            let is_present = self.cache.touch(index) || !is_stored(index, maps);
+            if is_present && !self.is_loading(index) || is_write && self.defers(index, slots.len(), false) {
                 continue;
             }
             complete = false;
@@ -108,7 +108,7 @@ impl Table {
         out.push(Command::ReadTable { index, count });
     }
 
-    fn is_loading(&self, index: u64) -> bool {
+    pub(super) fn is_loading(&self, index: u64) -> bool {
         let before = self.reads.range(..=index).next_back();
         before.is_some_and(|(_, read)| index < read.end)
     }

@@ -160,8 +160,10 @@ impl Table {
     ) {
         let mut entries = entries.peekable();
         for (index, mut slots) in slots(range) {
+            // A busy page is usually modified, which spares the other lookups.
+            let is_modified = self.modified.contains(&index) && !self.is_loading(index);
             // Zeroes need no page.
-            let is_blank = self.is_blank(index, maps);
+            let is_blank = !is_modified && self.is_blank(index, maps);
             while is_blank && !slots.is_empty() && entries.next_if_eq(&0).is_some() {
                 slots.start += 1;
             }
@@ -169,7 +171,7 @@ impl Table {
                 continue;
             }
             // Another replica may have changed what `defers` said to `load`.
-            if !self.is_ready(index, maps) || self.defers(index, slots.len(), true) {
+            if !is_modified && (!self.is_ready(index, maps) || self.defers(index, slots.len(), true)) {
                 self.pending.set(index, slots, &mut entries);
                 self.sweep.note_write();
             } else {
