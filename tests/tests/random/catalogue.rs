@@ -74,7 +74,7 @@ impl World {
         }
         self.model.protection.clear();
         self.model.replicas.clear();
-        self.has_restored_catalogue = true;
+        self.may_have_orphans = true;
         self.note_fault();
         self.replace_controller()?;
         if self

@@ -265,7 +265,7 @@ impl World {
             ["volume", "attach" | "detach", ..] if words.contains(&"--force") => {
                 _ = self.ended_engines.insert(id);
             }
-            ["node", "lost", ..] => self.has_lost_storage = true,
+            ["node", "lost", ..] => (self.has_lost_storage, self.may_have_orphans) = (true, true),
             ["pool", "replace", _, "--node", node, ..] => {
                 self.faults.retain(|fault| fault.victim != *node);
                 for (object, id) in self.objects() {

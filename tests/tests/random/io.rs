@@ -107,7 +107,12 @@ impl World {
                 let written = sectors.start..sectors.start + count;
                 self.model.write(&id, &written, tag, !may_be_overtaken);
             }
-            Some(Err(_)) => self.model.write(&id, sectors, tag, false),
+            Some(Err(_)) => {
+                let volume = self.view.volume(name).map(|one| &one.volume);
+                let size = volume.map_or(u64::MAX, |one| one.growing_to_bytes.unwrap_or(one.size_bytes));
+                let end = sectors.end.min(size / SECTOR_BYTES as u64);
+                self.model.write(&id, &(sectors.start.min(end)..end), tag, false);
+            }
             None => {}
         }
         Ok(self.outcome_of(result.map(|result| result.map(drop))))

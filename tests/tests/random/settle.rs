@@ -62,8 +62,7 @@ impl World {
         self.until(UNSETTLED, |world| Ok(world.health_problem()))?;
         self.check_files()?;
         self.delete_everything()?;
-        if self.has_restored_catalogue {
-            // The files of the snapshots that a restored catalogue does not know.
+        if std::mem::take(&mut self.may_have_orphans) {
             self.insist("pool check --remove")?;
         }
         self.until(UNSETTLED, Self::leftover)?;

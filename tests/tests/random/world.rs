@@ -53,7 +53,8 @@ pub(super) struct World {
     /// The requests that the steps no longer wait for, each with the ID of its volume.
     pub unanswered: Vec<(String, JoinHandle<()>)>,
     pub saved_catalogue: Option<SavedCatalogue>,
-    pub has_restored_catalogue: bool,
+    /// The catalogue may not know the files of some snapshots, because it was restored or a node was declared lost.
+    pub may_have_orphans: bool,
     /// The cluster has not yet recovered from the fault of a process, a pool or a whole file.
     pub is_degraded: bool,
     /// The cluster was at rest after the previous step.
@@ -128,7 +129,7 @@ impl World {
             unanswered: Vec::new(),
             overload: None,
             saved_catalogue: None,
-            has_restored_catalogue: false,
+            may_have_orphans: false,
             is_degraded: false,
             was_at_rest: false,
             is_busy: false,
