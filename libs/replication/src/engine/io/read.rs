@@ -171,16 +171,11 @@ impl<P: Payload> Engine<P> {
     }
 
     /// Returns the connected in-sync replica to read from. `failed` is the mask of those that failed the read.
-    ///
-    /// One that may have been removed comes last. Its disk may have been rolled back since, by too little for its
-    /// milestone to show.
-    //= docs/dev/replication.md#R11
     pub(super) fn read_source(&self, failed: u16) -> Option<ReplicaId> {
-        let proposal = self.proposal.as_ref();
         self.read_sources(failed)
             .min_by_key(|(replica, peer)| {
                 (
-                    proposal.is_some_and(|proposal| proposal.maybe_removed.contains(replica)),
+                    self.may_be_removed(*replica),
                     peer.speed.is_slow(),
                     Some(*replica) != self.local,
                     peer.is_congested(),

@@ -93,7 +93,13 @@ impl<P: Payload> Engine<P> {
         self.in_sync_peers()
             .filter(|(replica, peer)| is_valid_source(peer) && self.may_copy_from(*replica, peer))
             .filter(|(replica, peer)| peer.is_open() && failed & peer.bit == 0 && Some(*replica) != exclude)
-            .min_by_key(|(_, peer)| (peer.speed.is_slow(), peer.sent.len()))
+            .min_by_key(|(replica, peer)| {
+                (
+                    self.may_be_removed(*replica),
+                    peer.speed.is_slow(),
+                    peer.sent.len(),
+                )
+            })
             .map(|(replica, _)| replica)
     }
 }

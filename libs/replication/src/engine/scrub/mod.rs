@@ -282,6 +282,7 @@ impl<P: Payload> Engine<P> {
         let is_available = |replica: &ReplicaId| {
             let peer = self.peers.get(replica);
             peer.is_some_and(|peer| peer.is_ready() && peer.is_authoritative())
+                && !self.may_be_removed(*replica)
         };
         let mut all = self.row.replicas.iter();
         let unavailable = all.find(|(id, member)| member.state != SyncState::InSync || !is_available(id));
