@@ -117,7 +117,7 @@ impl Bitmap {
         self.put_range(range, true)
     }
 
-    /// Sets all bits in `range`. Once the bitmap may take `max_bytes`, it sets the neighbours that save it more words.
+    /// Sets all bits in `range`. Once the chunks could take `max_bytes`, a new chunk is set whole, so it needs no words.
     pub fn set_at_least(&mut self, range: Range<u64>, max_bytes: usize) {
         for (index, part) in split(range, CHUNK_BITS) {
             let has_room = (self.chunks.len() as u64) < max_bytes as u64 / (CHUNK_WORDS * 8);

@@ -586,14 +586,6 @@ impl<P: Payload> Engine<P> {
             .is_some_and(|member| member.state == SyncState::InSync)
     }
 
-    /// Returns whether the outcome of the replica's removal is unknown. Its data is then a last resort: its disk may have
-    /// been rolled back since, by too little for its milestone to show.
-    //= docs/dev/replication.md#R11
-    pub(super) fn may_be_removed(&self, replica: ReplicaId) -> bool {
-        let proposal = self.proposal.as_ref();
-        proposal.is_some_and(|proposal| proposal.maybe_removed.contains(&replica))
-    }
-
     pub(super) fn in_sync_peers(&self) -> impl Iterator<Item = (ReplicaId, &Peer<P>)> {
         self.peers
             .iter()

@@ -43,6 +43,14 @@ pub(in crate::engine) struct Milestones {
 }
 
 impl<P: Payload> Engine<P> {
+    /// Returns whether the outcome of the replica's removal is unknown. Its data is then a last resort: its disk may have
+    /// been rolled back since, by too little for its milestone to show.
+    //= docs/dev/replication.md#R11
+    pub(in crate::engine) fn may_be_removed(&self, replica: ReplicaId) -> bool {
+        let proposal = self.proposal.as_ref();
+        proposal.is_some_and(|proposal| proposal.maybe_removed.contains(&replica))
+    }
+
     /// Starts a pair when one is due, and sends the next milestone once every in-sync replica has stored the
     /// previous one.
     pub(in crate::engine) fn poll_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) {

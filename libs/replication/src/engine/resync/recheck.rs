@@ -17,7 +17,7 @@ use crate::range::{ByteRange, SECTOR};
 use crate::time::Time;
 use crate::wire::{Kind, flags};
 
-/// The memory for the sectors of one [`Absence`]. It lists those in the first 512 GiB that clients use one by one.
+/// The memory in which an [`Absence`] lists single sectors. It covers 512 GiB.
 const MAX_BYTES: usize = 16 << 20;
 
 /// What has happened since this engine removed a replica from the in-sync set.
