@@ -16,6 +16,7 @@ use thiserror::Error;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::AbortHandle;
 
 /// Initial delay between connection attempts. An engine is listening a few milliseconds after it starts.
@@ -115,7 +116,8 @@ impl Link {
         let mut frame = Vec::with_capacity(4 + text.len());
         frame.extend_from_slice(&length.to_le_bytes());
         frame.extend_from_slice(&text);
-        self.outgoing.try_send(frame).is_ok()
+        // A link that has ended is kept until the engine's last messages and its loss have been handled.
+        !matches!(self.outgoing.try_send(frame), Err(TrySendError::Full(_)))
     }
 }
 
@@ -235,5 +237,27 @@ impl Reader {
         let message = serde_json::from_slice(text).map_err(LinkError::Unreadable)?;
         self.bytes.drain(..4 + length);
         Ok(Some(message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_message_to_an_engine_that_has_exited_does_not_cost_its_last_events() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("control");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let (sender, mut events) = mpsc::channel(8);
+        let link = Link::start(1, socket, sender);
+        drop(listener.accept().await.unwrap());
+        link.outgoing.closed().await;
+        assert!(link.send(&ToEngine::Stop), "the link would be dropped");
+        let kinds = [events.recv().await, events.recv().await].map(|event| event.unwrap().kind);
+        assert!(matches!(
+            kinds,
+            [LinkEventKind::Up { .. }, LinkEventKind::Lost(_)]
+        ));
     }
 }
