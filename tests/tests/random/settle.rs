@@ -59,7 +59,9 @@ impl World {
         for name in self.volume_names() {
             self.insist(&format!("volume scrub {name} --wait"))?;
         }
-        self.until(UNSETTLED, |world| Ok(world.health_problem()))?;
+        self.until(UNSETTLED, |world| {
+            Ok(world.removed_file().or_else(|| world.health_problem()))
+        })?;
         self.check_files()?;
         self.delete_everything()?;
         if std::mem::take(&mut self.may_have_orphans) {
@@ -344,6 +346,16 @@ impl World {
         let is_healthy = status.is_some_and(|status| status.checks.iter().all(is_harmless));
         self.passing_state()
             .or((!is_healthy).then(|| "the cluster is not healthy".to_owned()))
+    }
+
+    /// A satellite serves a removed file through its descriptor until its next check, and then copies it back.
+    fn removed_file(&self) -> Pending {
+        let mut copies = self
+            .volume_names()
+            .into_iter()
+            .flat_map(|name| self.copies(&name));
+        let removed = copies.find(|copy| copy.is_visible() && !copy.data.exists())?;
+        Some(format!("the file of {removed:?} is not back"))
     }
 
     /// Checks the promise of `HEALTH_OK` after a scrub: each replica that was asked for exists, and is good.
