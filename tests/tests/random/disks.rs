@@ -220,7 +220,8 @@ impl Site {
                  [ -z \"$(mapped)\" ]; rm -rf /dev/vg{node}"
             )
         } else {
-            format!("umount {dir}")
+            // The mount namespaces of other clusters may have copies of the mount. They end with its directory.
+            format!("umount {dir}; rmdir {dir}; mkdir {dir}")
         };
         let description = format!("the broken disk of {node} is closed, as invariant {UNSETTLED} demands");
         wait::that(wait::LONG, &description, || {

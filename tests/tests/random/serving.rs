@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use stor_api::objects::{Replica, ReplicaState, Volume};
+use stor_api::objects::{Attachment, AttachmentState, Replica, ReplicaState, Volume};
 use stor_host::lock;
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::CLIENT;
@@ -95,10 +95,13 @@ impl World {
         Ok(())
     }
 
-    /// One of the attachments of a volume. The steps take turns among those of a shared one.
+    /// One of the attachments of a volume. The steps take turns among those of a shared one. One that is being detached
+    /// is used only if there is no other.
     pub(super) fn medium(&self, name: &str) -> Option<Medium> {
-        let attachments = &self.listed(name)?.attachments;
-        Medium::of(&attachments[self.steps.len().checked_rem(attachments.len())?])
+        let all = &self.listed(name)?.attachments;
+        let staying: Vec<_> = all.iter().filter(|one| stays(one)).collect();
+        let turn = self.steps.len().checked_rem(staying.len());
+        Medium::of(turn.map(|turn| staying[turn]).or(all.first())?)
     }
 
     /// Whether an earlier write may still be executed after the next request.
@@ -139,6 +142,7 @@ impl World {
         let reliable = volume.replicas.iter().filter(|one| self.is_reliable(volume, one));
         2 * working > controllers.len()
             && reliable.count() >= volume.min_in_sync.into()
+            && volume.attachments.iter().any(stays)
             && self.medium(name).is_some()
             && !self.lost_caches.contains(&volume.id)
             && !self.is_faulty(name)
@@ -236,4 +240,8 @@ impl World {
         progress.was_owed = is_owed;
         Ok(())
     }
+}
+
+fn stays(attachment: &Attachment) -> bool {
+    attachment.state != AttachmentState::Detaching
 }
