@@ -60,3 +60,29 @@ fn pool_check_removes_orphans_when_confirmed_and_reports_failures() -> anyhow::R
         cluster.start_again(&["s3"])
     })
 }
+
+#[test]
+fn orphan_is_removed_after_a_command_that_changed_nothing_for_its_node() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let orphan = cluster
+            .dir()
+            .join(format!("s1/pool/{}/r1.data", uuid::Uuid::from_u128(1)));
+        fs::create_dir_all(orphan.with_file_name(""))?;
+        fs::write(&orphan, "all that is left")?;
+        wait::until(wait::LONG, "the orphan is found", || {
+            Ok(cluster.storctl(&["pool", "check"])?.1.contains("r1.data"))
+        })?;
+        cluster.kill(&["s3"])?;
+        cluster.wait_node("s3", NodeState::Offline)?;
+        // This makes the controller load the desired state of every node again.
+        cluster.storctl_line("node lost s3 --yes")?;
+        cluster.start_again(&["s3"])?;
+        cluster.storctl_line("node undrain s3")?;
+        wait::until(wait::LONG, "every pool can be checked", || {
+            Ok(!cluster.storctl(&["pool", "check"])?.2.contains("cannot check"))
+        })?;
+        cluster.storctl_line("pool check --remove --yes")?;
+        ensure!(!orphan.exists());
+        Ok(())
+    })
+}

@@ -42,11 +42,21 @@ impl DesiredChanges {
     }
 }
 
+/// How far a session has brought its satellite. An entry that changes nothing for the node causes no message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Published {
+    /// The revision of the last desired state that was sent.
+    pub(crate) sent: u64,
+    /// The latest revision at which the desired state was found to be the same.
+    pub(crate) checked: u64,
+}
+
 /// Collects the changes for one session.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeQueue {
     changes: Mutex<DesiredChanges>,
     added: Notify,
+    published: Mutex<Published>,
 }
 
 impl ChangeQueue {
@@ -70,6 +80,20 @@ impl ChangeQueue {
     pub(crate) async fn wait_for(&self, condition: fn(&DesiredChanges) -> bool) {
         while !condition(&lock(&self.changes)) {
             self.added.notified().await;
+        }
+    }
+
+    pub(crate) fn set_published(&self, published: Published) {
+        *lock(&self.published) = published;
+    }
+
+    /// Returns the revision under which the satellite gets the desired state of `revision`.
+    pub(crate) fn revision_on_node(&self, revision: u64) -> u64 {
+        let Published { sent, checked } = *lock(&self.published);
+        if revision <= checked {
+            revision.min(sent)
+        } else {
+            revision
         }
     }
 

@@ -17,7 +17,7 @@ mod triage;
 mod user_detaches;
 
 pub use context::Context;
-pub(crate) use desired_changes::{ChangeQueue, DesiredChanges};
+pub(crate) use desired_changes::{ChangeQueue, DesiredChanges, Published};
 pub use followers::Followers;
 pub use grpc::https;
 pub(crate) use grpc::{error_status, not_leader};

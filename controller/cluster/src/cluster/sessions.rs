@@ -139,6 +139,14 @@ impl Sessions {
         }
     }
 
+    /// Returns the revision under which a node gets its desired state of `revision`. It is lower if nothing has changed
+    /// for the node since.
+    pub fn revision_on_node(&self, node: &str, revision: u64) -> u64 {
+        let open = self.lock();
+        open.get(node)
+            .map_or(revision, |open| open.changes.revision_on_node(revision))
+    }
+
     /// Ends the session of a deleted node.
     pub fn close(&self, node: &str) {
         if let Some(open) = self.lock().remove(node) {

@@ -59,7 +59,7 @@ pub fn remove(
         let message = from_controller::Kind::RemoveOrphans(RemoveOrphans {
             pool,
             names,
-            revision,
+            revision: ctx.cluster().sessions.revision_on_node(&node, revision),
             timeline: timeline
                 .map(|timeline| timeline.id.to_string())
                 .unwrap_or_default(),

@@ -12,7 +12,7 @@ use stor_proto::satellite::from_controller::Kind;
 
 use super::desired::{self, Loaded};
 use super::wire::Addresses;
-use crate::cluster::DesiredChanges;
+use crate::cluster::{DesiredChanges, Published};
 use crate::security::attach_tokens::Issuer;
 
 /// Every so many renewals of the tokens load the whole state, so that a missed change does not last.
@@ -31,6 +31,8 @@ pub(crate) struct DesiredUpdates {
     features: Features,
     plain_data: bool,
     sent: Option<DesiredTracker>,
+    /// See [`Published::checked`].
+    checked: u64,
     /// See [`Loaded::volatile`].
     volatile: BTreeSet<String>,
     /// The volumes whose sent entries have an attach token. Most volumes of a storage node have none.
@@ -47,6 +49,7 @@ impl DesiredUpdates {
             features,
             plain_data,
             sent: None,
+            checked: 0,
             volatile: BTreeSet::new(),
             with_tokens: BTreeSet::new(),
             renewals: 0,
@@ -58,6 +61,12 @@ impl DesiredUpdates {
     /// Whether the last state told the satellite to retain what it does not mention, or `None` before the first.
     pub(super) fn retains(&self) -> Option<bool> {
         self.sent.as_ref().map(|sent| sent.node().keep)
+    }
+
+    pub(crate) fn published(&self) -> Published {
+        let sent = self.sent.as_ref().map_or(0, |sent| sent.node().revision);
+        let checked = self.checked;
+        Published { sent, checked }
     }
 
     /// Adds the volumes whose attach tokens must be renewed to `changes`.
@@ -108,6 +117,7 @@ impl DesiredUpdates {
         } else {
             (self.peers, self.addresses) = Default::default();
         }
+        self.checked = self.checked.max(desired.revision);
         self.volatile = volatile;
         self.note_tokens(&desired, scope.as_deref());
         self.peers.extend(peers);

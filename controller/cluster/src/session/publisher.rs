@@ -133,6 +133,7 @@ impl<'a> Publisher<'a> {
             Update::Send(message) => vec![*message],
             Update::NodeDeleted => return Err(Status::not_found(format!("node {} was deleted", self.node))),
         };
+        queue.set_published(self.desired.published());
         if self.runs_backups {
             let jobs = backup_jobs::load(view.rows(), (self.node, issuer), self.features)
                 .await
