@@ -123,7 +123,9 @@ impl World {
         let Some(&pid) = engines.iter().flatten().next() else {
             return false;
         };
-        self.ended_engines.extend(volume.map(|one| one.volume.id.clone()));
+        if let Some(id) = volume.map(|one| one.volume.id.clone()) {
+            self.note_engine_kill(id);
+        }
         self.note_fault();
         // The engine may have just exited.
         if fault == "kill-engine" {

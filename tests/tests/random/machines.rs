@@ -71,9 +71,19 @@ impl World {
             _ = process::kill(pid, &engines);
         }
         let ids = fs::read_dir(engines).into_iter().flatten().flatten();
-        self.ended_engines
-            .extend(ids.map(|id| id.file_name().to_string_lossy().into_owned()));
+        ids.for_each(|id| self.note_engine_kill(id.file_name().to_string_lossy().into_owned()));
         Ok(())
+    }
+
+    pub(super) fn note_engine_kill(&mut self, id: String) {
+        self.ended_engines.insert(id.clone());
+        self.inherited_clients.insert(id);
+    }
+
+    /// Whether a volume's device may fail until it is detached. A new engine cannot know what its client has flushed.
+    pub(super) fn may_have_lost_writes(&self, id: &str) -> bool {
+        let has_unflushed = self.lost_caches.get(id);
+        has_unflushed.is_some_and(|has_unflushed| *has_unflushed || self.inherited_clients.contains(id))
     }
 
     /// Cuts the power of storage nodes at one instant. Their controllers keep running.
@@ -120,9 +130,9 @@ impl World {
                 .partition(|one| nodes.contains(&one.node.as_str()));
             let has_survivor =
                 !self.is_degraded && !is_damaged && others.iter().any(|one| self.is_reliable(volume, one));
-            if !struck.is_empty() && !has_survivor && (!is_modelled || self.model.lose_unflushed(&volume.id))
-            {
-                self.lost_caches.insert(volume.id.clone());
+            if !struck.is_empty() && !has_survivor {
+                let has_unflushed = !is_modelled || self.model.lose_unflushed(&volume.id);
+                *self.lost_caches.entry(volume.id.clone()).or_default() |= has_unflushed;
             }
         }
     }

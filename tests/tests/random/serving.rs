@@ -144,7 +144,7 @@ impl World {
             && reliable.count() >= volume.min_in_sync.into()
             && volume.attachments.iter().any(stays)
             && self.medium(name).is_some()
-            && !self.lost_caches.contains(&volume.id)
+            && !self.may_have_lost_writes(&volume.id)
             && !self.is_faulty(name)
             && volume.attachments.iter().all(|one| !self.is_faulty(&one.node))
     }

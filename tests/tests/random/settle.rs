@@ -197,7 +197,7 @@ impl World {
             .chain(&self.view.unmodelled)
             .map(|one| &one.volume);
         let failed: Vec<_> = all
-            .filter(|one| self.lost_caches.contains(&one.id))
+            .filter(|one| self.may_have_lost_writes(&one.id))
             .cloned()
             .collect();
         for volume in failed {

@@ -26,6 +26,8 @@ use super::verdicts::{NOT_DONE, Outcome};
 pub(super) const KEY: &str = "key";
 const PASSPHRASE: &[u8] = b"the key of the random operations";
 const TIMEOUTS: &str = "resync-backoff=1,failed-clone-retention=5,transfer-lease=10";
+/// A guest on a busy host can delay the renewals of a running import for longer than the other lease.
+const GUEST_TIMEOUTS: &str = "resync-backoff=1,failed-clone-retention=5,transfer-lease=60";
 
 pub(super) struct Site {
     pub cluster: Cluster,
@@ -154,6 +156,7 @@ impl Site {
         let prepare = |dir: &Path| disks::create(dir, pools, bytes).map(|disks| mapped_disks = disks);
         let cluster = match options {
             ["network"] => Cluster::start_on_machines(setup.with_timeouts(TIMEOUTS), prepare),
+            ["nbd" | "ublk"] => Cluster::start_prepared(setup.with_timeouts(GUEST_TIMEOUTS), prepare),
             _ => Cluster::start_prepared(setup.with_timeouts(TIMEOUTS), prepare),
         }?;
         let remote = match options {

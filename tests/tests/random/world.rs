@@ -48,8 +48,11 @@ pub(super) struct World {
     pub with_lost_sector: BTreeSet<String>,
     /// The IDs of the volumes whose engines a step has ended.
     pub ended_engines: BTreeSet<String>,
-    /// The IDs of the volumes that may have lost unflushed writes. Their devices may fail until they are detached.
-    pub lost_caches: BTreeSet<String>,
+    /// The IDs of the attached volumes whose engine was killed under its client.
+    pub inherited_clients: BTreeSet<String>,
+    /// The IDs of the attached volumes whose good replicas have all lost their caches, and whether they had unflushed
+    /// writes then.
+    pub lost_caches: BTreeMap<String, bool>,
     /// The requests that the steps no longer wait for, each with the ID of its volume.
     pub unanswered: Vec<(String, JoinHandle<()>)>,
     pub saved_catalogue: Option<SavedCatalogue>,
@@ -125,7 +128,8 @@ impl World {
             with_lost_sector: BTreeSet::new(),
             ended_engines: BTreeSet::new(),
             writer: None,
-            lost_caches: BTreeSet::new(),
+            inherited_clients: BTreeSet::new(),
+            lost_caches: BTreeMap::new(),
             unanswered: Vec::new(),
             overload: None,
             saved_catalogue: None,
@@ -358,6 +362,7 @@ impl World {
             }
             if details.volume.attachments.is_empty() {
                 self.lost_caches.remove(id);
+                self.inherited_clients.remove(id);
                 if !self.is_degraded {
                     model.flush(id);
                 }
