@@ -143,6 +143,29 @@ pub(crate) fn examples() -> Vec<(String, Value)> {
         .collect()
 }
 
+/// A generator then sees all fields of an object. It tries the alternatives of a response in turn, so it also needs
+/// a required field that tells the object from a plan.
+#[test]
+fn objects_are_flat_and_differ_from_a_plan() {
+    let schemas = DOCUMENT["components"]["schemas"].as_object().unwrap();
+    let composed = schemas
+        .iter()
+        .filter(|(_, schema)| schema.to_string().contains("allOf"));
+    let composed: Vec<_> = composed.map(|(name, _)| name).collect();
+    assert_eq!(composed, ["Class", "Page_Class"]);
+    assert_eq!(schemas["Class"].to_string().matches("allOf").count(), 1);
+
+    let plan = json!({"steps": [], "placement": []});
+    let paths = DOCUMENT["paths"].as_object().unwrap().values();
+    let operations = paths.flat_map(|path| path.as_object().unwrap().values());
+    let pointer = "/responses/200/content/application~1json/schema/anyOf/0";
+    let objects: Vec<_> = operations.filter_map(|one| one.pointer(pointer)).collect();
+    assert!(!objects.is_empty());
+    for object in objects {
+        assert!(validate(object, &plan).is_err(), "{object}");
+    }
+}
+
 #[test]
 fn undeclared_responses_are_detected() {
     let check = |status, content_type, body: &Value| {
