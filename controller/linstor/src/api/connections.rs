@@ -11,7 +11,7 @@ use crate::model::controller::{CONTROLLER, ControllerRecord};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::inventory::Inventory;
 use crate::model::node::Node;
-use crate::operations::release::enforce_single_writer;
+use crate::operations::devices::follow_two_primaries;
 use crate::properties::{Change, Properties, Scope, TWO_PRIMARIES};
 use crate::reply::{Object, Reply, Result};
 
@@ -68,7 +68,7 @@ pub(super) async fn modify(
             })
             .await?;
         if change.touches(TWO_PRIMARIES) {
-            entries.extend(enforce_single_writer(client, &definition).await?);
+            entries.extend(follow_two_primaries(client, &definition).await?);
         }
     } else {
         client

@@ -12,8 +12,8 @@ use crate::model::filter::{Filter, check_layers};
 use crate::model::group::{DEFAULT_GROUP, Group};
 use crate::model::uuid;
 use crate::operations::deletion::delete_definition;
+use crate::operations::devices::follow_two_primaries;
 use crate::operations::placement::{Target, place};
-use crate::operations::release::enforce_single_writer;
 use crate::properties::{Change, Initial, Scope, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
@@ -254,7 +254,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
     let mut entries = vec![Object::Definition.modified(definition.name())];
     entries.extend(warnings);
     if change.touches(TWO_PRIMARIES) {
-        entries.extend(enforce_single_writer(client, &definition).await?);
+        entries.extend(follow_two_primaries(client, &definition).await?);
     }
     Ok(Reply::ok(entries))
 }

@@ -51,6 +51,9 @@ impl Record for DefinitionRecord {
 pub(crate) struct ResourceRecord {
     /// The resource exists even while the node has neither a replica nor the device.
     pub(crate) is_diskless: bool,
+    /// The node has asked for the device while another had it open, and gets it when two primaries are allowed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) awaits_device: bool,
     pub(crate) props: Properties,
     pub(crate) volume_props: Properties,
 }

@@ -4,6 +4,10 @@
 //! Here a node gets the device when a client asks for it. Without that property, the device is first taken from
 //! any other node, which fails if that node has it open. Every attachment is shared, so that a second node can
 //! join at any time.
+//!
+//! OpenNebula and CloudStack prepare a live migration in the other order: they ask for the device, and allow two
+//! primaries afterwards. A node that asks too early therefore gets its resource at once, and its device with the
+//! property.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,9 +22,10 @@ use stor_api::objects::{
 use super::WORK_TIMEOUT;
 use super::placement::wait_until_created;
 use super::release::{
-    Fence, RECONNECT_TIMEOUT, allows_two_primaries, attach, attachment_on, in_use, release,
+    Fence, RECONNECT_TIMEOUT, attach, attachment_on, enforce_single_writer, in_use, release,
 };
 use crate::client::{Client, Poll};
+use crate::input::is_true;
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::node::Node;
 use crate::properties::{FILESYSTEM, Properties, TWO_PRIMARIES};
@@ -29,12 +34,19 @@ use crate::reply::{Code, Entry, Error, Result};
 /// Time for the first report of a device's use. An older satellite never sends one.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The property with which linstor-csi marks its definitions.
+const CSI_MARK: &str = "Aux/csi-provisioning-completed-by";
+
 /// What a new device must wait for, and what may be done for it.
 #[derive(Clone, Copy)]
 struct Terms {
     may_share: bool,
     formats: bool,
     fence: Fence,
+}
+
+fn allows_two_primaries(properties: &Properties) -> bool {
+    properties.get(TWO_PRIMARIES).is_some_and(|value| is_true(value))
 }
 
 /// The I/O of a secondary waits for an offline primary.
@@ -69,17 +81,17 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
     };
     let is_in_the_way =
         |other: &Attachment| other.node != key && (!is_multiple || blocks_io(other) || !other.shared);
-    let previous = release(client, definition, is_in_the_way, fence)
-        .await
-        .map_err(|error| {
-            let remedy =
-                format!("close or unmount the device there; for a live migration, set {TWO_PRIMARIES}=yes");
-            if error.code == Code::InUse {
-                error.remedy(remedy)
-            } else {
-                error
-            }
-        })?;
+    let previous = match release(client, definition, is_in_the_way, fence).await {
+        Err(error) if error.code == Code::InUse && !is_multiple && may_wait(&volume, &properties) => {
+            return Box::pin(defer(client, definition, node, error)).await;
+        }
+        Err(error) if error.code == Code::InUse => {
+            return Err(error.remedy(format!(
+                "close or unmount the device there; for a live migration, set {TWO_PRIMARIES}=yes"
+            )));
+        }
+        result => result?,
+    };
     let spec = AttachmentSpec {
         node: key.to_owned(),
         shared: true,
@@ -98,17 +110,82 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
         client.delete(calls::detach(&definition.key, key, false)).await?;
     }
     let mut notes = Vec::from_iter(result?);
-    if !has_replica {
-        let mark = |record: &mut DefinitionRecord| {
-            record.resources.entry(key.to_owned()).or_default().is_diskless = true;
-        };
-        client.edit(&definition.key, mark).await?;
-    }
+    record_request(client, definition, key, false).await?;
     notes.extend(
         previous
             .iter()
             .map(|other| Entry::info(format!("node {other} no longer has the device"))),
     );
+    Ok(notes)
+}
+
+/// Whether a request for a device in use can be the start of a live migration. A file system cannot have two
+/// primaries. linstor-csi allows them first, and repeats only a request that has failed.
+fn may_wait(volume: &VolumeDetails, properties: &Properties) -> bool {
+    volume.attachments.iter().all(|one| one.shared)
+        && properties.get(FILESYSTEM).is_none_or(String::is_empty)
+        && !properties.contains_key(CSI_MARK)
+}
+
+/// Gives the node a resource without the device, and turns the refusal into a warning.
+async fn defer(client: &Client, definition: &Definition, node: &Node, refusal: Error) -> Result<Vec<Entry>> {
+    record_request(client, definition, node.key(), true).await?;
+    // A request that has set the property in the meantime has not seen this node.
+    let definition = Definition::get(client, definition.name()).await?;
+    if allows_two_primaries(&definition.effective_properties(client).await?) {
+        return provide(client, &definition, node).await;
+    }
+    let warning = refusal
+        .because(format!("Node {} has the resource, but no device yet.", node.name()))
+        .remedy(format!(
+            "for a live migration, set {TWO_PRIMARIES}=yes on the definition; otherwise close the device there, \
+             and repeat this request"
+        ));
+    Ok(vec![warning.into_warning()])
+}
+
+/// Stores that a node has a resource, and whether it still waits for the device.
+async fn record_request(
+    client: &Client,
+    definition: &Definition,
+    node: &str,
+    is_waiting: bool,
+) -> Result<()> {
+    let has_replica = definition
+        .require_volume()?
+        .replicas
+        .iter()
+        .any(|one| one.node == node);
+    let store = |record: &mut DefinitionRecord| {
+        if is_waiting || !has_replica || record.resources.contains_key(node) {
+            let resource = record.resources.entry(node.to_owned()).or_default();
+            resource.is_diskless |= !has_replica;
+            resource.awaits_device = is_waiting;
+        }
+    };
+    client.edit(&definition.key, store).await.map(drop)
+}
+
+/// Applies a change of `allow-two-primaries`: the nodes that wait get the device, or surplus devices are removed.
+/// Returns notes for the client.
+pub(crate) async fn follow_two_primaries(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
+    if !allows_two_primaries(&definition.effective_properties(client).await?) {
+        return enforce_single_writer(client, definition).await;
+    }
+    let mut notes = Vec::new();
+    for (key, _) in definition
+        .record
+        .resources
+        .iter()
+        .filter(|(_, one)| one.awaits_device)
+    {
+        let Some(node) = Node::find(client, key).await? else {
+            continue;
+        };
+        // The property is set, so the request has succeeded.
+        let provided = provide(client, definition, &node).await;
+        notes.extend(provided.unwrap_or_else(|error| vec![error.into_warning()]));
+    }
     Ok(notes)
 }
 

@@ -11,10 +11,8 @@ use stor_api::calls;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, VolumeDetails};
 
 use crate::client::{Client, Poll};
-use crate::input::is_true;
-use crate::model::definition::Definition;
+use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::resource::{Resource, is_in_use};
-use crate::properties::{Properties, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Result};
 
 /// Time for the report that a device was closed. Clients close it and send their next request at once.
@@ -81,10 +79,6 @@ pub(crate) async fn release_dead_hosts(client: &Client, definition: &Definition)
         .map(drop)
 }
 
-pub(super) fn allows_two_primaries(properties: &Properties) -> bool {
-    properties.get(TWO_PRIMARIES).is_some_and(|value| is_true(value))
-}
-
 pub(super) fn attachment_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a Attachment> {
     volume
         .attachments
@@ -115,6 +109,11 @@ pub(crate) async fn remove_devices(
         .collect();
     others.retain(|node| is_selected(node) && !released.contains(node));
     detach(client, definition, &others).await?;
+    let end_waits = |record: &mut DefinitionRecord| {
+        let selected = record.resources.iter_mut().filter(|(node, _)| is_selected(node));
+        selected.for_each(|(_, resource)| resource.awaits_device = false);
+    };
+    client.edit(&definition.key, end_waits).await?;
     Ok(released)
 }
 
@@ -268,14 +267,11 @@ pub(super) async fn attach(
     }
 }
 
-/// Removes idle devices until one node has the device, unless several may. Returns notes for the client.
-pub(crate) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
+/// Removes idle devices until one node has the device. Returns notes for the client.
+pub(super) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
     let Some(volume) = definition.volume().filter(|volume| volume.attachments.len() > 1) else {
         return Ok(Vec::new());
     };
-    if allows_two_primaries(&definition.effective_properties(client).await?) {
-        return Ok(Vec::new());
-    }
     let user = volume
         .attachments
         .iter()
