@@ -4,12 +4,13 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context as _;
+use futures_util::TryStreamExt as _;
 use stor_proto::csi::controller_server::ControllerServer;
 use stor_proto::csi::group_controller_server::GroupControllerServer;
 use stor_proto::csi::identity_server::IdentityServer;
 use stor_proto::csi::node_server::NodeServer;
 use stor_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -18,13 +19,14 @@ use tonic::transport::server::Router;
 use crate::controller::Controller;
 use crate::identity::Identity;
 use crate::node::Node;
+use crate::sidecars::Sidecars;
 use crate::signals::termination;
 
 /// Maximum number of concurrent calls per connection. Further calls wait.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Serves the controller plugin. On SIGTERM, returns after the calls in progress have completed. When `cut_off` is
-/// notified, closes all connections in the same way, and accepts new ones.
+/// notified, terminates the sidecars, closes all connections in the same way, and accepts new ones.
 pub(crate) async fn controller(
     endpoint: &Path,
     driver: &str,
@@ -38,10 +40,12 @@ pub(crate) async fn controller(
             .add_service(GroupControllerServer::new(controller.clone()))
             .add_service(SnapshotMetadataServer::new(controller.clone()))
             .add_service(ControllerServer::new(controller.clone()));
+        let sidecars = Sidecars::default();
         tokio::select! {
-            result = serve(endpoint, router) => return result,
+            result = serve(endpoint, router, |connection| sidecars.add(connection)) => return result,
             () = cut_off.notified() => {
                 tracing::warn!("this pod cannot reach Stor; disconnecting its sidecars, so that another pod's take over");
+                sidecars.terminate();
             }
         }
     }
@@ -53,10 +57,10 @@ pub(crate) async fn node(endpoint: &Path, driver: &str, node: Node) -> anyhow::R
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(IdentityServer::new(Identity::new(driver, node.clone())))
         .add_service(NodeServer::new(node));
-    serve(endpoint, router).await
+    serve(endpoint, router, |_| {}).await
 }
 
-async fn serve(endpoint: &Path, router: Router) -> anyhow::Result<()> {
+async fn serve(endpoint: &Path, router: Router, on_accept: impl Fn(&UnixStream)) -> anyhow::Result<()> {
     let listener = listen(endpoint).with_context(|| format!("cannot listen on {}", endpoint.display()))?;
     let terminated = termination()?;
     tracing::info!(socket = %endpoint.display(), version = env!("CARGO_PKG_VERSION"), "listening");
@@ -64,9 +68,8 @@ async fn serve(endpoint: &Path, router: Router) -> anyhow::Result<()> {
         terminated.await;
         tracing::info!("shutting down after the calls in progress complete");
     };
-    router
-        .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown)
-        .await?;
+    let connections = UnixListenerStream::new(listener).inspect_ok(on_accept);
+    router.serve_with_incoming_shutdown(connections, shutdown).await?;
     Ok(())
 }
 
@@ -84,31 +87,57 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::Stdio;
     use std::time::Duration;
 
     use hyper_util::rt::TokioIo;
     use stor_proto::csi::GetPluginInfoRequest;
     use stor_proto::csi::identity_client::IdentityClient;
-    use tokio::net::UnixStream;
+    use tokio::io::AsyncReadExt as _;
     use tokio::sync::watch;
 
     use super::*;
     use crate::controller::{ApiClient, Options};
 
-    #[tokio::test]
-    async fn sidecar_loses_its_connection_when_the_pod_is_cut_off() {
-        let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("csi.sock");
-        let stor = ApiClient::at(format!("unix:{}/absent.sock", directory.path().display()));
+    fn plugin(directory: &Path) -> Controller {
+        let stor = ApiClient::at(format!("unix:{}/absent.sock", directory.display()));
         let options = Options {
             fence_timeout: Duration::ZERO,
             topology: false,
             max_volumes: None,
         };
-        let (plugin, cut_off) = (
-            Controller::new(stor, "kc1".to_owned(), options, None),
-            Notify::new(),
-        );
+        Controller::new(stor, "kc1".to_owned(), options, None)
+    }
+
+    /// The stand-in prints a line when the plugin has greeted it, and then ignores its connection.
+    #[tokio::test]
+    async fn idle_sidecar_is_terminated_when_the_pod_is_cut_off() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("csi.sock");
+        let (plugin, cut_off) = (plugin(directory.path()), Notify::new());
+        let script = "import socket, sys, time\n\
+            s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); s.recv(1); print(flush=True); time.sleep(600)";
+        let exit = async {
+            let mut command = tokio::process::Command::new("python3");
+            command.args(["-c", script]).arg(&socket);
+            let mut sidecar = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+            sidecar.stdout.as_mut().unwrap().read_u8().await.unwrap();
+            cut_off.notify_one();
+            sidecar.wait().await.unwrap()
+        };
+        tokio::select! {
+            biased;
+            served = controller(&socket, "stor", &plugin, &cut_off) => panic!("{served:?}"),
+            exit = tokio::time::timeout(Duration::from_mins(1), exit) => assert_eq!(exit.unwrap().signal(), Some(15)),
+        }
+    }
+
+    #[tokio::test]
+    async fn sidecar_loses_its_connection_when_the_pod_is_cut_off() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("csi.sock");
+        let (plugin, cut_off) = (plugin(directory.path()), Notify::new());
         let (path, dials) = (socket.clone(), watch::Sender::new(0));
         let dialed = dials.subscribe();
         let connector = tower::service_fn(move |_| {

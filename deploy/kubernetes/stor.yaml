@@ -257,6 +257,8 @@ spec:
         app.kubernetes.io/component: controller
     spec:
       serviceAccountName: stor-controller
+      # A driver that has lost Stor terminates its sidecars, so that those of another pod take over.
+      shareProcessNamespace: true
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:

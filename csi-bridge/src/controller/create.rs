@@ -27,6 +27,7 @@ use super::volume_size::{at_least, bytes, fit_file_system};
 use super::volumes::reason;
 use super::{Controller, names, usage};
 use crate::fields::{MKFS_OPTIONS, MOUNT_OPTIONS, ZONE, signed};
+use crate::orchestrator;
 use crate::status_codes::status;
 use crate::wait::Poller;
 
@@ -42,6 +43,9 @@ impl Controller {
         let name = names::volume(&self.tenant, &request.name)?;
         let access = self.supported(&request.volume_capabilities)?;
         let mut parameters = Parameters::of(&request.parameters)?;
+        if !orchestrator::is_kubernetes() {
+            parameters.name_claim(&request.name);
+        }
         parameters.check_file_system(&access)?;
         let range = fit_file_system(
             request.capacity_range,

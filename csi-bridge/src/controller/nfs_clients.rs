@@ -10,6 +10,7 @@ use super::Controller;
 use super::export::{Export, Exports, Record};
 use crate::fields::MKFS_OPTIONS;
 use crate::nfs::{self, MountOptions};
+use crate::orchestrator;
 use crate::volume_capability::{Access, Mount};
 use crate::wait::Poller;
 
@@ -26,10 +27,13 @@ impl Controller {
 
     fn exports(&self) -> Result<&Exports, Status> {
         self.exports.as_ref().ok_or_else(|| {
-            Status::invalid_argument(
+            Status::invalid_argument(if orchestrator::is_kubernetes() {
                 "a ReadWriteMany file system needs an NFS server: set the Helm value nfs.enabled, or use \
-                 volumeMode: Block and an application that supports multiple writers",
-            )
+                 volumeMode: Block and an application that supports multiple writers"
+            } else {
+                "a file system that several nodes write is available only in Kubernetes: use an access mode \
+                 for a single node, or a block device and an application that supports multiple writers"
+            })
         })
     }
 

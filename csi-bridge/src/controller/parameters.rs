@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
+use stor_api::name::MAX_PROPERTY_VALUE;
 use stor_api::objects::{
     Checksums, ClassSpec, KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Limits, Locality, Pool,
     SCHEDULE_PROPERTY, Volume,
@@ -114,6 +115,15 @@ impl Parameters {
         let mut properties = self.properties.clone();
         properties.retain(|key, _| CLAIM_PROPERTIES.contains(&key.as_str()));
         properties
+    }
+
+    /// Records the orchestrator's name for the volume as its claim, unless that is known or the name does not fit.
+    /// The volume's own name may be only a hash of it.
+    pub(super) fn name_claim(&mut self, requested: &str) {
+        if requested.len() <= MAX_PROPERTY_VALUE {
+            let claim = self.properties.entry(CLAIM.to_owned());
+            claim.or_insert_with(|| requested.to_owned());
+        }
     }
 
     /// Whether the last step of `CreateVolume` has set the properties of the volume, which may then be in use.

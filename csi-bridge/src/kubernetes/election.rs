@@ -4,8 +4,8 @@
 //! paused process can still act once after its term, so the leader's writes need their own preconditions.
 //!
 //! Only a pod that reaches Stor takes or renews the Lease. The renewals of another pod therefore tell a pod that
-//! it alone has lost Stor. It then disconnects its sidecars, which hold Leases of their own. They exit, and wait
-//! in `Probe` after their restart. If no pod reaches Stor, there is no leader and nothing restarts.
+//! it alone has lost Stor. It then terminates its sidecars, which hold Leases of their own. They wait in
+//! `Probe` after their restart. If no pod reaches Stor, there is no leader and nothing restarts.
 
 use std::convert::Infallible;
 use std::time::Duration;

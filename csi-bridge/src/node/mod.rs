@@ -110,26 +110,6 @@ impl Node {
         self.locks.try_lock(format!("path {}", path.display()))
     }
 
-    /// Unmounts other mounts of the staged device. A kubelet whose directory was moved leaves stale mounts
-    /// that it never unmounts. They would keep the device busy until the node is fenced, which would lose the
-    /// data that is not yet flushed.
-    async fn unmount_stale(&self, volume: &str, staging: &Path, until: Instant) -> Result<(), Status> {
-        let unreadable = |error| stage::mount_table_error(&error);
-        let Some(staged) = mounts::at(staging).map_err(unreadable)? else {
-            return Ok(());
-        };
-        for stale in mounts::elsewhere(staged.device, &[staging]).map_err(unreadable)? {
-            let path = stale.display();
-            match self.unmounts.unmount(volume, &stale, until).await {
-                Ok(()) => tracing::warn!(volume, %path, "removed a stale mount of the volume"),
-                Err(failure) => {
-                    tracing::warn!(volume, %path, failure = failure.message(), "cannot remove a stale mount of the volume");
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Locks the volume for unstaging, after cancelling any staging operation in progress. Returns `None` if
     /// that operation does not finish within the unmount timeout; it then undoes its own mount whenever it
     /// finishes.
@@ -205,7 +185,8 @@ impl csi::node_server::Node for Node {
         let staging = path(&request.staging_target_path, "staging_target_path")?;
         let _guard = self.lock_for_unstage(volume, until).await?;
         self.remounts().remove(volume);
-        self.unmount_stale(volume, &staging, until).await?;
+        // Other mounts of the device stay. An unstage can arrive after the next publish, whose task would otherwise
+        // write to the node's own disk.
         self.unmounts.unmount(volume, &staging, until).await?;
         tracing::info!(volume, staging = %staging.display(), "unstaged");
         Ok(Response::new(csi::NodeUnstageVolumeResponse {}))

@@ -9,6 +9,8 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use stor_host::mountinfo;
 use tonic::Status;
 
+use crate::orchestrator;
+
 /// An entry of the kernel's mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Mount {
@@ -174,9 +176,14 @@ pub(super) fn check_kubelet_dir(path: &Path) -> Result<(), Status> {
             "cannot access {}: {error}",
             parent.display()
         ))),
-        _ => Err(Status::failed_precondition(format!(
+        _ if orchestrator::is_kubernetes() => Err(Status::failed_precondition(format!(
             "the kubelet directory {} is not visible to the driver: set kubeletDir in the Helm chart to \
              the data directory of this node's kubelet (its --root-dir)",
+            parent.display()
+        ))),
+        _ => Err(Status::failed_precondition(format!(
+            "the directory {} is not visible to the driver: the node plugin must see the host's directory for \
+             CSI mounts at this path; in Nomad, correct stage_publish_base_dir in the plugin's job",
             parent.display()
         ))),
     }

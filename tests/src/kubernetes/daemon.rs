@@ -33,6 +33,8 @@ impl Daemon {
         let log = File::options().append(true).create(true).open(&self.log)?;
         let child = Command::new(&self.program)
             .args(&self.arguments)
+            // As in every pod. The driver connects to it only for failover and NFS.
+            .env("KUBERNETES_SERVICE_HOST", "127.0.0.1")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

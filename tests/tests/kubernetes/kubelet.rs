@@ -24,6 +24,7 @@ fn volume_is_mounted_as_requested_or_not_at_all() -> anyhow::Result<()> {
         let pod = claim.pod(0, "app")?;
         wrong_kubelet_dir_is_rejected(&kubernetes, &pod)?;
         read_only_mount_keeps_options(&kubernetes, &pod)?;
+        late_unstage_leaves_the_target_mounted(&pod)?;
         unpublish_after_manual_unmount(&pod)?;
         stage_during_slow_unstage(&pod)?;
         restage_during_storage_outage(&pod)?;
@@ -127,6 +128,21 @@ fn read_only_mount_keeps_options(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> 
         !options(&pod.path)?.contains(&"ro".to_owned()),
         "the mount of the first pod became read-only"
     );
+    Ok(())
+}
+
+/// The order breaks the specification, but a caller with a race sends it. The pod must keep writing to its volume.
+fn late_unstage_leaves_the_target_mounted(pod: &Pod<'_>) -> anyhow::Result<()> {
+    pod.unstage()?;
+    ensure!(
+        is_mounted(&pod.publish_request().target_path)?,
+        "the pod has lost its volume"
+    );
+    fs::write(pod.path.join("late"), "kept")?;
+    pod.unpublish()?;
+    pod.stage()?;
+    pod.publish()?;
+    ensure!(fs::read_to_string(pod.path.join("late"))? == "kept");
     Ok(())
 }
 

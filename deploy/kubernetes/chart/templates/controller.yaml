@@ -18,6 +18,8 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: {{ .Release.Name }}-controller
+      # A driver that has lost Stor terminates its sidecars, so that those of another pod take over.
+      shareProcessNamespace: true
       {{- include "stor.scheduling" (list . "controller") | nindent 6 }}
       affinity:
         {{- if not (hasKey (.Values.controller.affinity | default dict) "nodeAffinity") }}
