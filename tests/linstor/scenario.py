@@ -13,6 +13,8 @@ from pathlib import Path
 
 import linstor
 
+from disks import check, write
+
 MIB = 1 << 20
 DEV, CA_FILE, *URIS = sys.argv[1:]
 
@@ -27,18 +29,6 @@ def ok(replies: list[linstor.ApiCallResponse]) -> None:
 
 def device(node: str, name: str) -> Path:
     return Path(DEV, node, "drbd/by-res", name, "0")
-
-
-def write(path: Path, data: bytes) -> None:
-    with path.open("r+b", buffering=0) as disk:
-        disk.write(data)
-        os.fsync(disk.fileno())
-
-
-def check(path: Path, data: bytes, size: int) -> None:
-    with path.open("rb") as disk:
-        assert disk.read(len(data)) == data, f"{path} has other data"
-        assert disk.seek(0, os.SEEK_END) == size, f"{path} has {disk.tell()} bytes instead of {size}"
 
 
 def checkpoint() -> None:

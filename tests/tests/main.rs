@@ -20,6 +20,7 @@ mod manual;
 mod mirrors;
 mod monitoring;
 mod nemesis;
+mod openapi;
 mod overload;
 mod power;
 mod programs;

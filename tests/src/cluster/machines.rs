@@ -110,7 +110,10 @@ impl Cluster {
             "--state-dir".to_owned(),
             state.display().to_string(),
             "--device-dir".to_owned(),
-            self.dir().join(format!("dev-{name}")).display().to_string(),
+            self.dir()
+                .join(format!("run/dev/{name}/stor"))
+                .display()
+                .to_string(),
             "--join-token-file".to_owned(),
             self.token_file(name).display().to_string(),
         ];

@@ -1,25 +1,17 @@
 //! The unmodified `linstor` command. It is in no package index, so `STOR_TESTS_LINSTOR_CLIENT` must name a checkout
 //! of linstor-client. `kernel::linstor` runs the commands that need LVM.
 
-use std::env;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use stor_tests::clients::{Outcome, run};
 use stor_tests::cluster::{self, Cluster};
-use stor_tests::skip;
 
 use super::venv;
 
-const CHECKOUT_VAR: &str = "STOR_TESTS_LINSTOR_CLIENT";
-
 /// Returns the client's checkout, or records that `test` is skipped.
 pub(crate) fn checkout(test: &str) -> Option<PathBuf> {
-    let checkout = env::var_os(CHECKOUT_VAR).map(PathBuf::from);
-    if checkout.is_none() {
-        skip::skipped(test, format!("a checkout of linstor-client in {CHECKOUT_VAR}"));
-    }
-    checkout
+    super::checkout(test, "linstor-client", "STOR_TESTS_LINSTOR_CLIENT")
 }
 
 /// The command, as an administrator on a mapped network runs it.

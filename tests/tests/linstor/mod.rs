@@ -1,16 +1,20 @@
-//! LINSTOR's REST API, as its clients use it. `python` and `command` run real clients. `proxmox` and `csi`
-//! replay the requests of those two clients, and demand what their source code demands.
+//! LINSTOR's REST API, as its clients use it. `python`, `command`, `proxmox_library` and `cinder` run real clients.
+//! `proxmox` and `csi` replay the requests of those two clients, and demand what their source code demands.
 
 #![expect(clippy::indexing_slicing, reason = "a missing JSON field reads as null")]
 
 mod access;
 mod api;
+mod cinder;
 pub(crate) mod command;
 mod csi;
 mod guest;
+mod host;
+mod migration;
 mod nodes;
 mod protocol;
 mod proxmox;
+mod proxmox_library;
 mod proxmox_outages;
 mod python;
 mod settings;
@@ -100,9 +104,29 @@ fn check_nothing_is_left(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// The virtual environment of `tests/install-tools`, which has python-linstor.
+/// Returns the checkout of another project that `variable` names, or records that `test` is skipped.
+fn checkout(test: &str, project: &str, variable: &str) -> Option<PathBuf> {
+    let checkout = std::env::var_os(variable).map(PathBuf::from);
+    if checkout.is_none() {
+        skip::skipped(test, format!("a checkout of {project} in {variable}"));
+    }
+    checkout
+}
+
+/// The virtual environment of `tests/install-tools` that has python-linstor.
 pub(crate) fn venv() -> anyhow::Result<PathBuf> {
-    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/python");
+    named_venv("python")
+}
+
+/// The virtual environment that has Cinder and openapi-python-client.
+pub(crate) fn clients_venv() -> anyhow::Result<PathBuf> {
+    named_venv("clients")
+}
+
+fn named_venv(name: &str) -> anyhow::Result<PathBuf> {
+    let venv = Path::new(env!("CARGO_TARGET_TMPDIR"))
+        .with_file_name("tools")
+        .join(name);
     ensure!(
         venv.exists(),
         "{} is missing; run tests/install-tools",

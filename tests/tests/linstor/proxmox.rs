@@ -1,5 +1,8 @@
 //! Replay of linstor-proxmox 8.3. Each method of `Plugin` sends the requests of the storage method of the same
 //! name. The plugin sends no token over plain HTTP, and accepts only one status for each request.
+//!
+//! `proxmox_library` runs the real plugin for everyday work. The replay remains for CI, which has no checkout, and for
+//! races and outages, which need requests at exact moments.
 
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
@@ -7,7 +10,7 @@ use std::path::PathBuf;
 use std::thread;
 
 use anyhow::{Context as _, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
 use stor_api::objects::{AttachmentState, NodeState};
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{CLIENT, Cluster, POOL};
@@ -17,7 +20,7 @@ use stor_tests::{process, wait};
 
 use super::api::{Api, IN_USE, RD, RG, is_diskful};
 use super::guest::{Guest, SLOTS, verify};
-use super::{by_res, check_nothing_is_left, dev, items, with_devices};
+use super::{by_res, check_nothing_is_left, dev, with_devices};
 
 pub(super) const GROUP: &str = "pve_Rg";
 pub(super) const DISK: &str = "pm-1a2b3c4d";
@@ -100,27 +103,6 @@ impl<'a> Plugin<'a> {
         Ok(())
     }
 
-    /// Returns the name, owner and size in KiB of each image.
-    fn list_images(&self) -> anyhow::Result<Value> {
-        let api = self.connect()?;
-        let (definitions, mut images) = (api.get(RD)?, json!({}));
-        for definition in items(&definitions)
-            .iter()
-            .filter(|it| it["resource_group_name"] == GROUP)
-        {
-            let name = definition["name"].as_str().context("no name")?;
-            // The plugin takes the size from the local resource, or else from any.
-            for resource in api.resources(name)? {
-                let size = &resource["layer_object"]["drbd"]["drbd_volumes"][0]["usable_size_kib"];
-                let image = json!([definition["props"]["Aux/pm/vmid"], size]);
-                ensure!(items(&resource["volumes"]).len() == 1, "{resource}");
-                ensure!(images[name].is_null() || images[name] == image, "{resource}");
-                images[name] = image;
-            }
-        }
-        Ok(images)
-    }
-
     /// Proxmox calls this before it activates a cloud-init disk, and for `qm rescan`.
     pub(super) fn path(&self, name: &str, node: &str) -> anyhow::Result<PathBuf> {
         let link = by_res(self.0.cluster, node, name);
@@ -155,21 +137,6 @@ impl<'a> Plugin<'a> {
         let path = self.path(name, node)?;
         ensure!(path.exists(), "{} does not exist", path.display());
         Ok(path)
-    }
-
-    /// `activate_volume` for a snapshot, as a backup or a full clone calls it.
-    fn activate_snapshot(&self, name: &str, snapshot: &str, node: &str) -> anyhow::Result<PathBuf> {
-        let api = self.connect()?;
-        api.call(
-            201,
-            &format!("POST {RD}"),
-            json!({"resource_definition": {"name": snapshot}}),
-        )?;
-        for part in ["volume-definition", "resource"] {
-            let request = format!("POST {RD}/{name}/snapshot-restore-{part}/{snapshot}");
-            api.call(200, &request, json!({"to_resource": snapshot}))?;
-        }
-        self.activate_volume(snapshot, node)
     }
 
     /// Only a diskless resource is removed. A diskful node keeps its device.
@@ -225,64 +192,6 @@ fn guest_migrates_to_diskless_node_and_back() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn path_from_before_the_activation_opens_the_disk_on_every_node() -> anyhow::Result<()> {
-    with_devices("the Proxmox plugin", |cluster| {
-        let plugin = Plugin::new(cluster)?;
-        plugin.alloc_image(DISK, "100", None, "yes")?;
-        let mut history = History::new(0, SLOTS);
-        for node in super::NODES {
-            let path = plugin.path(DISK, node)?;
-            plugin.activate_volume(DISK, node)?;
-            history = Guest::start(path, history)?.stop()?;
-        }
-        plugin.free_image(DISK)
-    })
-}
-
-#[test]
-fn disk_is_resized_backed_up_and_rolled_back() -> anyhow::Result<()> {
-    with_devices("the Proxmox plugin", |cluster| {
-        let plugin = Plugin::new(cluster)?;
-        let api = &plugin.0;
-        plugin.alloc_image(DISK, "100", Some("s1"), "yes")?;
-        plugin.alloc_image(OTHER_DISK, "101", None, "yes")?;
-        let device = plugin.activate_volume(DISK, "s1")?;
-        let guest = Guest::start(device.clone(), History::new(0, SLOTS))?;
-
-        plugin.volume_resize(DISK, 2 * SIZE_KIB)?;
-        let images = plugin.list_images()?;
-        ensure!(
-            images == json!({DISK: ["100", 2 * SIZE_KIB], OTHER_DISK: ["101", SIZE_KIB]}),
-            "{images}"
-        );
-
-        let (saved, disk) = guest.pause()?;
-        api.call(
-            201,
-            &format!("POST {RD}/{DISK}/snapshots"),
-            json!({"name": SNAPSHOT}),
-        )?;
-        let guest = Guest::start(device, saved.clone())?;
-        drop(disk);
-        verify(plugin.activate_snapshot(DISK, SNAPSHOT, CLIENT)?, &saved)?;
-        ensure!(plugin.list_images()? == images);
-
-        guest.stop()?;
-        plugin.deactivate_volume(DISK, "s1")?;
-        api.call(200, &format!("POST {RD}/{DISK}/snapshot-rollback/{SNAPSHOT}"), "")?;
-        verify(plugin.activate_volume(DISK, "s1")?, &saved)?;
-
-        // volume_snapshot_delete
-        api.delete(&format!("{RD}/{SNAPSHOT}"))?;
-        api.delete(&format!("{RD}/{DISK}/snapshots/{SNAPSHOT}"))?;
-        plugin.free_image(DISK)?;
-        plugin.free_image(OTHER_DISK)?;
-        ensure!(api.get(RD)? == json!([]));
-        check_nothing_is_left(cluster)
-    })
-}
-
 /// Proxmox tells QEMU about the new size as soon as the plugin returns. QEMU refuses to outgrow its device.
 #[test]
 fn device_has_grown_when_resize_returns() -> anyhow::Result<()> {
@@ -305,33 +214,6 @@ fn device_has_grown_when_resize_returns() -> anyhow::Result<()> {
             }
             history = guest.stop()?;
         }
-        plugin.free_image(DISK)
-    })
-}
-
-#[test]
-fn disk_of_running_guest_is_neither_rolled_back_nor_deleted() -> anyhow::Result<()> {
-    with_devices("the Proxmox plugin", |cluster| {
-        let plugin = Plugin::new(cluster)?;
-        let api = &plugin.0;
-        plugin.alloc_image(DISK, "100", None, "yes")?;
-        api.call(
-            201,
-            &format!("POST {RD}/{DISK}/snapshots"),
-            json!({"name": SNAPSHOT}),
-        )?;
-        let guest = Guest::start(plugin.activate_volume(DISK, CLIENT)?, History::new(0, SLOTS))?;
-        api.fails(
-            IN_USE,
-            &format!("POST {RD}/{DISK}/snapshot-rollback/{SNAPSHOT}"),
-            "",
-        )?;
-        api.delete(&format!("{RD}/{DISK}/snapshots/{SNAPSHOT}"))?;
-        api.fails(IN_USE, &format!("DELETE {RD}/{DISK}/resources/{CLIENT}"), "")?;
-        api.fails(IN_USE, &format!("DELETE {RD}/{DISK}"), "")?;
-        guest.check_running()?;
-        let history = guest.stop()?;
-        verify(plugin.activate_volume(DISK, CLIENT)?, &history)?;
         plugin.free_image(DISK)
     })
 }
@@ -389,24 +271,6 @@ fn device_outlasts_a_refused_deletion_and_a_detach_that_activation_withdraws() -
         Guest::start(device, History::new(0, SLOTS))?.stop()?;
         check_attached("the close")?;
         plugin.free_image(DISK)
-    })
-}
-
-/// A diskful node keeps its device after the guest has left, so idle devices accumulate.
-#[test]
-fn guest_migrates_through_every_node() -> anyhow::Result<()> {
-    with_devices("the Proxmox plugin", |cluster| {
-        let plugin = Plugin::new(cluster)?;
-        plugin.alloc_image(DISK, "100", Some(CLIENT), "yes")?;
-        let mut guest = Guest::start(plugin.activate_volume(DISK, CLIENT)?, History::new(0, SLOTS))?;
-        for pair in [CLIENT, "s1", "s2", "s3", CLIENT, "s3", "s2", "s1"].windows(2) {
-            guest = plugin
-                .migrate(guest, pair[0], pair[1])
-                .with_context(|| format!("{pair:?}"))?;
-        }
-        guest.stop()?;
-        plugin.free_image(DISK)?;
-        check_nothing_is_left(cluster)
     })
 }
 

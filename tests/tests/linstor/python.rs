@@ -41,6 +41,7 @@ fn client_carries_on_after_leader_is_killed() -> anyhow::Result<()> {
             .arg(venv()?.join("bin/python"))
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/linstor/scenario.py"))
             .args([cluster.dir().join("run/dev"), ca])
+            .env("PYTHONDONTWRITEBYTECODE", "1")
             .env(
                 "TOKEN",
                 cluster
