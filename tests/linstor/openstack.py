@@ -11,6 +11,7 @@ import importlib
 import socket
 import sys
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
@@ -91,6 +92,15 @@ def check_on(host: str, volume: dict, data: bytes) -> None:
     detach(volume, host)
 
 
+def check_refused(call: Callable, *arguments: object) -> None:
+    try:
+        call(*arguments)
+    except module.LinstorDriverApiException as error:
+        assert "cannot be used" in str(error), error
+    else:
+        raise AssertionError(f"{arguments} was accepted")
+
+
 def replicas_of(volume: dict) -> int:
     with driver.c.get() as client:
         resources = client.resource_list_raise(filter_by_resources=[volume["name"]]).resources
@@ -145,6 +155,17 @@ driver.revert_to_snapshot(request, disk, snapshot)
 check_on("k1", disk, b"moved" * 4096)
 assert driver.retype(request, disk, volume_type(3), {}, {}) == (True, None)
 assert replicas_of(disk) == 3
+
+print("a type that Stor cannot honour gets no volume, although the driver ignores the refusal")
+for key, value in [
+    ("layer_list", "drbd,luks,storage"),
+    ("replicas_on_different", "a,b"),
+    ("redundancy", "9"),
+]:
+    kind = volume_type(2)
+    kind["extra_specs"][f"linstor:{key}"] = value
+    check_refused(driver.create_volume, new_volume(kind))
+    check_refused(driver.retype, request, disk, kind, {}, {})
 
 print("everything is deleted")
 driver.delete_snapshot(snapshot)

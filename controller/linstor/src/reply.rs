@@ -230,6 +230,15 @@ impl Error {
         self
     }
 
+    /// The message, if the same request would always be refused.
+    pub(crate) fn lasting_refusal(&self) -> Option<&str> {
+        let is_invalid = matches!(
+            self.code,
+            Code::InvalidProperty | Code::InvalidRequest | Code::UnsupportedLayer | Code::UnsupportedProvider
+        );
+        (is_invalid || self.status == StatusCode::NOT_IMPLEMENTED).then_some(&self.entry.message)
+    }
+
     /// Reports the failure of an optional step as a warning.
     pub(crate) fn into_warning(self) -> Entry {
         let ret_code = WARNING | self.code as i64;

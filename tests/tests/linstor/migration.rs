@@ -45,8 +45,10 @@ fn device_that_was_requested_early_appears_with_the_property() -> anyhow::Result
             allow(path, "yes")?;
             let attached = column(&listed(cluster, "volume list")?[0]["attachments"], "node");
             ensure!(attached == [CLIENT, "s1"], "{attached:?}");
-            guest = guest.migrate(by_res(cluster, to, DISK), || Ok(()))?;
-            api.wait_in_use(DISK, &[to])?;
+            guest = guest.migrate(by_res(cluster, to, DISK), || {
+                api.wait_in_use(DISK, &[CLIENT, "s1"])
+            })?;
+            // The source has only just closed its device, so it may still be reported as open.
             allow(path, "no")?;
             ensure!(!by_res(cluster, from, DISK).exists());
             guest.check_running()?;

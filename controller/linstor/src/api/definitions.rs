@@ -151,7 +151,7 @@ pub(super) async fn spawn(client: &Client, group: &str, input: &Input<'_>) -> Re
     let request: Spawn = input.body()?;
     let (warnings, group) = (
         request.resource_definition_props.0.check(Scope::Definition)?,
-        Group::get(client, group).await?,
+        Group::get_usable(client, group).await?,
     );
     check_volume_number(Some(Number(request.volume_sizes.len().saturating_sub(1) as u64)))?;
     volume_definitions::refuse_encryption(!request.volume_passphrases.is_empty())?;
@@ -220,7 +220,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
     let mut definition = Definition::get(client, name).await?;
     let mut class = None;
     if !resource_group.is_empty() {
-        let group = Group::get(client, &resource_group).await?;
+        let group = Group::get_usable(client, &resource_group).await?;
         if let Some(before) = definition.volume()
             && group.key() != definition.group_key()
         {

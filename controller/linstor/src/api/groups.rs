@@ -57,7 +57,7 @@ pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> 
         description: request.description,
         props: request.props.to_map(),
         filter,
-        volume_group: None,
+        ..GroupRecord::default()
     };
     if !client.create_record(&key, &record).await? {
         return Err(exists());
@@ -76,10 +76,28 @@ struct Modify {
     change: Change,
 }
 
-/// As in LINSTOR, a new place count also applies to the existing definitions.
+/// How the description starts that Cinder's driver sends with each change of a group.
+const CINDER_DESCRIPTION: &str = "For volume type ";
+
+/// Cinder's driver ignores a refusal, and would then create a volume without the requested encryption or placement.
+/// The group therefore keeps such a refusal, and takes no new definitions.
 pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Result<Reply> {
     let request: Modify = input.body()?;
     let group = Group::get(client, name).await?;
+    let result = change(client, &group, &request).await;
+    if let Some(refusal) = result.as_ref().err().and_then(Error::lasting_refusal)
+        && request
+            .description
+            .is_some_and(|text| text.starts_with(CINDER_DESCRIPTION))
+    {
+        let keep = |record: &mut GroupRecord| record.refusal = Some(refusal.to_owned());
+        client.edit(group.key(), keep).await?;
+    }
+    result
+}
+
+/// As in LINSTOR, a new place count also applies to the existing definitions.
+async fn change(client: &Client, group: &Group, request: &Modify) -> Result<Reply> {
     let filter = request.select_filter.over(&group.filter());
     let (old, rules) = (group.filter().rules()?, filter.rules()?);
     let mut entries = vec![Object::Group.modified(group.name())];
@@ -103,7 +121,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
     client.edit(group.key(), apply).await?;
     // Every volume without a class is in the default group, also those of other clients.
     if rules.replicas != old.replicas && group.class.is_some() {
-        entries.extend(adjust_group(client, &group, &Filter::default()).await?);
+        entries.extend(adjust_group(client, group, &Filter::default()).await?);
     }
     Ok(Reply::ok(entries))
 }

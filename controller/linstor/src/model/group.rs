@@ -24,6 +24,9 @@ pub(crate) struct GroupRecord {
     pub(crate) filter: Filter,
     /// The properties of volume group 0, if it exists.
     pub(crate) volume_group: Option<Properties>,
+    /// Why a setting of Cinder's volume type was refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refusal: Option<String>,
 }
 
 impl Record for GroupRecord {
@@ -56,6 +59,19 @@ impl Group {
             Error::new(Code::NoGroup, format!("resource group {name} does not exist"))
                 .remedy("create it with `linstor resource-group create`")
         })
+    }
+
+    /// Like [`Self::get`], for a definition that joins the group.
+    pub(crate) async fn get_usable(client: &Client, name: &str) -> Result<Self> {
+        let group = Self::get(client, name).await?;
+        let Some(refusal) = &group.record.refusal else {
+            return Ok(group);
+        };
+        let message = format!("the volume type of resource group {name} cannot be used: {refusal}");
+        Err(Error::invalid(message).remedy(format!(
+            "create another volume type, or correct this one and run `storctl class delete {}`",
+            group.key()
+        )))
     }
 
     /// All groups, the default one first.

@@ -21,6 +21,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a detach. An offline node is fenced after 30 s.
 const DETACH_TIMEOUT: Duration = Duration::from_mins(1);
+/// How often a device that was reported as idle may turn out to be open, before surplus devices are left alone.
+const MAX_REFUSALS: u32 = 3;
 
 /// When a node that is offline loses its device. Its engine and its guests may run without the satellite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,19 +104,31 @@ pub(crate) async fn remove_devices(
 ) -> Result<Vec<String>> {
     let is_selected = |node: &str| only.is_none_or(|only| only == node);
     let released = release(client, definition, |one| is_selected(&one.node), fence).await?;
-    // During a switchover the old primary has no attachment. Only a detach keeps the leader from restoring it.
-    let mut others: Vec<String> = Resource::all(definition)
-        .iter()
-        .map(|one| one.node.to_owned())
-        .collect();
-    others.retain(|node| is_selected(node) && !released.contains(node));
-    detach(client, definition, &others).await?;
+    prevent_return(client, definition, |node| {
+        is_selected(node) && !released.iter().any(|one| one == node)
+    })
+    .await?;
     let end_waits = |record: &mut DefinitionRecord| {
         let selected = record.resources.iter_mut().filter(|(node, _)| is_selected(node));
         selected.for_each(|(_, resource)| resource.awaits_device = false);
     };
     client.edit(&definition.key, end_waits).await?;
     Ok(released)
+}
+
+/// During a switchover the old primary has no attachment. Only a detach keeps the leader from restoring it.
+async fn prevent_return(
+    client: &Client,
+    definition: &Definition,
+    is_selected: impl Fn(&str) -> bool,
+) -> Result<()> {
+    let resources = Resource::all(definition);
+    let nodes = resources
+        .iter()
+        .map(|one| one.node)
+        .filter(|node| is_selected(node));
+    let nodes: Vec<String> = nodes.map(str::to_owned).collect();
+    detach(client, definition, &nodes).await
 }
 
 /// Removes the selected devices, and returns their nodes. Removes none if one of them is in use.
@@ -268,22 +282,38 @@ pub(super) async fn attach(
 }
 
 /// Removes idle devices until one node has the device. Returns notes for the client.
+///
+/// Clients ask for this right after a migration, when the reports may still show the old node as the user. So each
+/// device is removed on its own, and the reports are read again after a refusal.
 pub(super) async fn enforce_single_writer(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
-    let Some(volume) = definition.volume().filter(|volume| volume.attachments.len() > 1) else {
+    if definition.volume().is_none() {
         return Ok(Vec::new());
-    };
-    let user = volume
-        .attachments
-        .iter()
-        .find(|one| !volume.idle_on.contains(&one.node));
-    let keeper = user.or(volume.attachments.first()).map(|one| &one.node);
-    let is_surplus = |one: &Attachment| Some(&one.node) != keeper && volume.idle_on.contains(&one.node);
-    let released = release(client, definition, is_surplus, Fence::IfUnused).await;
-    let mut notes = Vec::from_iter(released.err().map(Error::into_warning));
-    if volume.attachments.iter().filter(|one| !is_surplus(one)).count() > 1 {
-        notes.push(Entry::warning(
-            "several nodes have the device open; they keep it until the next make-available",
-        ));
     }
-    Ok(notes)
+    let (mut poll, mut refusals) = (Poll::new(CLOSE_TIMEOUT), 0);
+    loop {
+        let volume = definition.reload_volume(client).await?;
+        let nodes = volume.attachments.iter().map(|one| &one.node);
+        let (idle, users): (Vec<_>, Vec<_>) = nodes.partition(|node| volume.idle_on.contains(node));
+        // Without a user, the first node keeps its device.
+        let Some(&surplus) = idle.get(usize::from(users.is_empty())) else {
+            match users[..] {
+                [] => return Ok(Vec::new()),
+                [user] => {
+                    prevent_return(client, definition, |node| node != user).await?;
+                    return Ok(Vec::new());
+                }
+                _ if poll.wait().await => continue,
+                _ => {}
+            }
+            return Ok(vec![Entry::warning(
+                "several nodes have the device open; they keep it until the next make-available",
+            )]);
+        };
+        match release(client, definition, |one| one.node == *surplus, Fence::IfUnused).await {
+            Ok(_) => {}
+            Err(error) if error.code == Code::InUse && refusals < MAX_REFUSALS => refusals += 1,
+            Err(error) => return Ok(vec![error.into_warning()]),
+        }
+        poll = Poll::new(CLOSE_TIMEOUT);
+    }
 }
