@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use tonic::Status;
 
+use crate::orchestrator;
+
 /// The entries that may hold the passphrase. The second is Longhorn's, so that its Secrets keep working.
 pub(crate) const ENTRIES: [&str; 2] = ["key", "CRYPTO_KEY_VALUE"];
 
@@ -12,6 +14,11 @@ pub(crate) const ENTRIES: [&str; 2] = ["key", "CRYPTO_KEY_VALUE"];
 pub(crate) fn passphrase<'a>(secret: &'a HashMap<String, String>, role: &str) -> Result<&'a [u8], Status> {
     if let Some(value) = ENTRIES.iter().find_map(|entry| secret.get(*entry)) {
         return Ok(value.as_bytes());
+    }
+    if !orchestrator::is_kubernetes() {
+        return Err(Status::invalid_argument(
+            "an encrypted volume needs the secret `key`; in Nomad, put it in the volume's `secrets` block",
+        ));
     }
     Err(Status::invalid_argument(format!(
         "an encrypted volume needs a Secret with the entry `key`; name it in the StorageClass parameters \

@@ -1,4 +1,5 @@
-//! Detection of the system that runs the driver, for remedies and names in its terms.
+//! Detection of the system that runs the driver. Others than Kubernetes need other remedies, and order their calls
+//! less strictly.
 
 /// Whether this process runs in a pod. The kubelet sets this variable in every container.
 pub(crate) fn is_kubernetes() -> bool {

@@ -15,6 +15,12 @@ variable "instances" {
   default     = 2
 }
 
+# As long as an unmount waits for an unresponsive volume, because Nomad may ask for the detach meanwhile.
+variable "cut_off_seconds" {
+  description = "The time without a write after which an online client is fenced from a volume that Nomad detaches."
+  default     = 300
+}
+
 job "stor-controller" {
   group "controller" {
     count = var.instances
@@ -36,6 +42,8 @@ job "stor-controller" {
         STOR_URL        = var.controllers
         STOR_TENANT     = var.tenant
         STOR_TOKEN_FILE = "${NOMAD_SECRETS_DIR}/token"
+
+        STOR_CUT_OFF_SECONDS = var.cut_off_seconds
       }
 
       # The plugin reads a new token without a restart.

@@ -1,4 +1,4 @@
-# An example for `nomad volume create`.
+# An example for `nomad volume create`. The name must be unique across all of Nomad's namespaces.
 id           = "db"
 name         = "db"
 type         = "csi"
@@ -16,5 +16,6 @@ mount_options {
 
 # The parameters of docs/reference/storage-class.md.
 parameters {
-  replicas = "2"
+  replicas    = "2"
+  keepDeleted = "7d"
 }

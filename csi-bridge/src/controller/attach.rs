@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 
 use super::{Controller, names};
 use crate::fields::required;
+use crate::orchestrator;
 use crate::status_codes::{ignore_not_found, status};
 use crate::volume_capability::Access;
 use crate::wait::Poller;
@@ -22,11 +23,13 @@ use crate::wait::Poller;
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingDetaches(Arc<Mutex<BTreeMap<(String, String), PendingDetach>>>);
 
-/// When a detach was first and last requested.
+/// When the grace period of a detach began, and when the detach was last requested.
 #[derive(Clone, Copy, Debug)]
 struct PendingDetach {
-    first_requested: Instant,
+    since: Instant,
     last_requested: Instant,
+    /// The node's count of written bytes at `since`, if writes prolong the grace period.
+    written: Option<u64>,
 }
 
 /// Time after which a detach that was not requested again is dropped. Kubernetes retries within five minutes
@@ -35,18 +38,22 @@ struct PendingDetach {
 const PENDING_DETACH_EXPIRY: Duration = Duration::from_mins(10);
 
 impl PendingDetaches {
-    /// Records a detach request at `now`, and returns the time of the first request in the current series of
-    /// retries.
-    fn record_request(&self, volume: &str, node: &str, now: Instant) -> Instant {
+    /// Records that a detach is pending at `now`. Returns the time of the first request in the current series of
+    /// retries, or of the last change of `written`.
+    fn record_request(&self, volume: &str, node: &str, written: Option<u64>, now: Instant) -> Instant {
         let mut all = lock(&self.0);
         all.retain(|_, detach| now.duration_since(detach.last_requested) < PENDING_DETACH_EXPIRY);
         let detach = all.entry((volume.to_owned(), node.to_owned()));
         let detach = detach.or_insert(PendingDetach {
-            first_requested: now,
+            since: now,
             last_requested: now,
+            written,
         });
+        if detach.written != written {
+            (detach.since, detach.written) = (now, written);
+        }
         detach.last_requested = now;
-        detach.first_requested
+        detach.since
     }
 
     fn forget(&self, volume: &str, node: &str) {
@@ -204,7 +211,6 @@ impl Controller {
 
     pub(super) async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
         self.request_detach(id, node, false).await?;
-        let since = self.pending_detaches.record_request(id, node, Instant::now());
         let mut fenced = false;
         let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
         loop {
@@ -218,6 +224,12 @@ impl Controller {
                 self.pending_detaches.forget(id, node);
                 return Ok(());
             };
+            // Kubernetes waits for the unstage. Nomad can ask for the detach while the unstage still flushes, and a
+            // fence would then lose the rest of the data.
+            let written = (!orchestrator::is_kubernetes()).then_some(attachment.counters.written_bytes);
+            let since = self
+                .pending_detaches
+                .record_request(id, node, written, Instant::now());
             // Fence the node if the device is still in use although Kubernetes considers it unused, or if the
             // node is offline.
             if !fenced && (since.elapsed() >= self.options.fence_timeout || self.is_offline(node).await?) {
@@ -283,7 +295,7 @@ mod tests {
     fn detach_timer_restarts_after_a_gap_in_retries() {
         let (pending, start) = (PendingDetaches::default(), Instant::now());
         let request_at =
-            |minutes| pending.record_request("a", "worker", start + Duration::from_mins(minutes));
+            |minutes| pending.record_request("a", "worker", None, start + Duration::from_mins(minutes));
         let first = request_at(0);
         assert_eq!(
             (request_at(5), request_at(11)),
