@@ -3,8 +3,10 @@
 
 mod aliases;
 mod examples;
+mod overview;
 #[cfg(test)]
 mod reference_tests;
+mod suggestions;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +14,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{
     ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum as _,
@@ -28,13 +31,15 @@ use crate::output::selection::Selection;
 use crate::output::{Format, missing};
 use crate::{quickstart, setup, watch};
 
+const MAX_HELP_WIDTH: usize = 110;
+
 const AFTER_HELP: &str = "\
 Exit status: 0 success, 1 failure, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, 7 timed out.
 Sizes: 10Gi, 500Mi (powers of 1024) or 10G, 1T (powers of 1000); a number without a unit is in bytes.";
 
 /// Manage a Stor cluster.
 #[derive(Debug, Parser)]
-#[command(name = "storctl", version, after_help = AFTER_HELP, max_term_width = 110)]
+#[command(name = "storctl", version, after_help = AFTER_HELP, max_term_width = MAX_HELP_WIDTH)]
 #[command(
     subcommand_required = true,
     arg_required_else_help = true,
@@ -302,7 +307,7 @@ pub(crate) fn parse() -> Result<Invocation, ExitCode> {
         Err(error) if error.use_stderr() && status::check::is_requested(&words) => {
             return Err(status::check::unknown(&usage_failure(&error)));
         }
-        Err(error) => usage(error, words),
+        Err(error) => suggestions::add(usage(error, &words), &command(), &words),
     };
     let format = requested_format(
         std::env::args_os()
@@ -359,18 +364,26 @@ fn usage_failure(error: &clap::Error) -> Failure {
     }
 }
 
-/// Produces the usage error again without reading environment variables. Clap treats values from the
-/// environment as given, and would show those options in the usage line as if they were required.
-fn usage(error: clap::Error, words: impl IntoIterator<Item = OsString>) -> clap::Error {
-    if !error.use_stderr() {
-        return error;
+/// Produces a help page again with the commands in groups, and a usage error without reading environment variables.
+/// Clap treats values from the environment as given, and would show those options in the usage line as if they were
+/// required.
+fn usage(error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_help = matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    );
+    let mut program = command();
+    if is_help {
+        program = overview::grouped(program);
     }
-    let without_env = ["url", "token_file", "ca_file"]
-        .into_iter()
-        .fold(command(), |command, id| {
-            command.mut_arg(id, |arg| arg.env(clap::builder::Resettable::Reset))
-        });
-    let again = without_env.try_get_matches_from(words).err();
+    if error.use_stderr() {
+        program = ["url", "token_file", "ca_file"]
+            .into_iter()
+            .fold(program, |command, id| {
+                command.mut_arg(id, |arg| arg.env(clap::builder::Resettable::Reset))
+            });
+    }
+    let again = program.try_get_matches_from(words).err();
     again
         .filter(|again| again.kind() == error.kind())
         .unwrap_or(error)

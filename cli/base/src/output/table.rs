@@ -100,6 +100,16 @@ const MIN_WRAP_WIDTH: usize = 28;
 /// Indentation of text that is printed below its row.
 const CONTINUATION_INDENT: &str = "    ";
 
+/// The titles of the columns that a narrow terminal may hide, the most useful first. All others always stay, such as
+/// names, states and reasons.
+#[rustfmt::skip]
+const MINOR_COLUMNS: [&str; 36] = [
+    "CLAIM", "FREE", "CAPACITY", "DATA FROM", "PURGED AFTER", "PROGRESS", "IN SYNC", "SIZE", "ATTACHED", "SCRUB",
+    "LAST BACKUP", "NEXT RUN", "GATEWAY", "ADDRESS", "REMOTE", "POOL", "KEPT AS", "DELETED", "CREATED", "GROUP",
+    "TENANT", "CLASS", "REPLICAS", "PROVISIONED", "ALLOCATED", "EXCLUSIVE", "REFERENCED", "DATA", "UPLOADED",
+    "SCHEDULE", "SCHEDULES", "SOURCE", "CLUSTER", "LOCATION", "TRANSPORTS", "BUILD",
+];
+
 /// Wraps `text` at word boundaries. A word longer than `width` gets a line of its own.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
@@ -149,11 +159,14 @@ impl Table {
         cell.map_or("", |cell| cell.text.as_str())
     }
 
-    /// Renders the table, with a newline after every line. If it is wider than `width`, the last column,
-    /// which holds the long texts, is wrapped, or is moved below its row if too little space remains. Other
-    /// columns and single words such as paths are never broken.
+    /// Renders the table, with a newline after every line. If it is wider than `width`, minor columns are
+    /// hidden. Then the last column, which holds the long texts, is wrapped, or is moved below its row if too little
+    /// space remains. Other columns and single words such as paths are never broken.
     pub fn render(&self, width: Option<usize>) -> String {
-        let visible: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_visible(*i)).collect();
+        let mut visible: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_visible(*i)).collect();
+        if let Some(width) = width {
+            visible = self.fitting(&visible, width);
+        }
         let widths: Vec<usize> = visible.iter().map(|index| self.width_of(*index)).collect();
         let Some((width, (last, (_, others)))) =
             width
@@ -188,6 +201,32 @@ impl Table {
             }
         }
         below
+    }
+
+    /// Returns the columns that must stay, and as many minor ones as fit. Those with only placeholders come last.
+    fn fitting(&self, columns: &[usize], width: usize) -> Vec<usize> {
+        let rank = |index: usize| {
+            let title = self.columns.get(index).filter(|_| index > 0)?.title;
+            let is_empty = (0..self.rows.len()).all(|row| matches!(self.text(row, index), "" | "-"));
+            Some((is_empty, MINOR_COLUMNS.iter().position(|minor| *minor == title)?))
+        };
+        let fits = |columns: &[usize]| {
+            let mut widths: Vec<usize> = columns.iter().map(|index| self.width_of(*index)).collect();
+            // A long last column is wrapped or moved below its row.
+            widths.pop_if(|last| *last > MIN_WRAP_WIDTH);
+            widths.iter().map(|width| width + GAP).sum::<usize>() <= width + GAP
+        };
+        let (mut minor, mut kept): (Vec<usize>, Vec<usize>) =
+            columns.iter().partition(|index| rank(**index).is_some());
+        minor.sort_by_key(|index| rank(*index));
+        for index in minor {
+            let mut wider = kept.clone();
+            wider.insert(kept.partition_point(|other| *other < index), index);
+            if fits(&wider) {
+                kept = wider;
+            }
+        }
+        kept
     }
 
     fn width_of(&self, index: usize) -> usize {
@@ -362,6 +401,28 @@ mod tests {
     fn colour_codes_enclose_the_cell_text() {
         let text = example().render(None);
         assert!(text.contains("\u{1b}[32mhealthy"), "{text:?}");
+    }
+
+    #[test]
+    fn minor_columns_make_room_for_long_names_but_the_state_stays() {
+        let titles = ["NAME", "SIZE", "STATE", "REPLICAS", "ATTACHED", "CLAIM"];
+        let mut table = Table::new(&titles.map(Column::left));
+        let name = "kc1.pvc-00e58d19-145a-444a-ab28-6b4e221c1d8f";
+        table.row([name, "1.0 GiB", "degraded", "s1 s2", "-", "shop/db"].map(Cell::from));
+        for (width, expected) in [
+            (None, "NAME SIZE STATE REPLICAS ATTACHED CLAIM"),
+            (Some(85), "NAME SIZE STATE REPLICAS CLAIM"),
+            (Some(80), "NAME SIZE STATE CLAIM"),
+            (Some(60), "NAME STATE"),
+        ] {
+            let text = plain(&table.render(width));
+            let header: Vec<_> = text.lines().next().unwrap().split_whitespace().collect();
+            assert_eq!(
+                (header.join(" "), text.lines().count()),
+                (expected.to_owned(), 2),
+                "{text}"
+            );
+        }
     }
 
     #[test]

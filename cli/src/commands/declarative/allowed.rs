@@ -6,8 +6,8 @@ use stor_api::objects::ConsequenceKind;
 /// The value of `--allow`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Allowed {
-    /// Accept these consequences, and refuse all others; repeatable [default: none; without a terminal, those that
-    /// release 0.3.0 accepted]
+    /// Accept these consequences, and refuse all others; repeatable [default: none; without a terminal, all but
+    /// lower replica or retention counts and a low bandwidth without a unit]
     #[arg(long, value_name = "CONSEQUENCE", value_delimiter = ',', value_parser = words())]
     pub(super) allow: Vec<String>,
     /// There is no terminal to ask at, and the flag is not given. This may be a script for an earlier release, so

@@ -219,10 +219,12 @@ fn normalize(object: &mut Object) -> Result<(), String> {
     }
     let mut properties = object.get("properties").as_object().into_iter().flatten();
     if let Some((key, _)) = properties.find(|(key, _)| is_internal(key)) {
-        return Err(object.error(
-            "properties",
-            &format!("the property {key} is reserved; remove it"),
-        ));
+        let meant = super::object::misspelled_setting(key);
+        let remedy = meant.map_or_else(
+            || "remove it".to_owned(),
+            |meant| format!("did you mean {meant}?"),
+        );
+        return Err(object.error("properties", &format!("the property {key} is reserved; {remedy}")));
     }
     if let Some(Err(expected)) = object.property(LOCALITY_PROPERTY).map(str::parse::<Locality>) {
         return Err(object.error("properties", &format!("{LOCALITY_PROPERTY}: {expected}")));

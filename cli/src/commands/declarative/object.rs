@@ -145,8 +145,18 @@ pub(super) fn inherited(objects: &Objects, volume: &Object, name: &str) -> Value
     field.map(Setting::default_value).unwrap_or_default()
 }
 
+/// The properties under `stor/` that users set.
+const SETTINGS: [&str; 3] = [SCHEDULE_PROPERTY, LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY];
+
 /// Whether Stor's own programs maintain a property.
 pub(super) fn is_internal(key: &str) -> bool {
-    (key.starts_with("stor/") || key.starts_with("kubernetes/"))
-        && ![SCHEDULE_PROPERTY, LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY].contains(&key)
+    (key.starts_with("stor/") || key.starts_with("kubernetes/")) && !SETTINGS.contains(&key)
+}
+
+/// The setting that a reserved key differs from only in case or punctuation.
+pub(super) fn misspelled_setting(key: &str) -> Option<&'static str> {
+    let letters = |text: &str| text.to_lowercase().replace(['-', '_', '.'], "");
+    SETTINGS
+        .into_iter()
+        .find(|setting| letters(setting) == letters(key))
 }

@@ -98,7 +98,7 @@ pub(crate) enum VolumeVerb {
         #[arg(long, conflicts_with = "size")]
         cancel: bool,
     },
-    /// Change the minimum in-sync replicas, rate limits, properties, class, checksums or protection of a volume
+    /// Change the replica count, minimum in-sync replicas, rate limits, properties, class, checksums or protection of a volume
     Set(set::SetArgs),
     /// Change the passphrase of an encrypted volume; no data is rewritten, and the volume may be in use
     Rekey(rekey::RekeyArgs),
