@@ -8,6 +8,7 @@ const REQUEST_TIMEOUT_MS = 20000;
 const STALL_WARNING_MS = 5000;
 const TYPING_DELAY_MS = 250;
 const CONTROLLERS_INTERVAL_MS = 60000;
+const ESSENTIAL_COLUMN = /^(Name|Node|State|Reason|Differences|Use$)/;
 
 /** Counts requests, so that a late response never replaces a newer one. */
 let latestRequest = 0;
@@ -103,6 +104,20 @@ function update(id, page) {
   if (current && fresh) patch(current, fresh);
   for (const box of checkboxes()) box.checked = selected.includes(box.value);
   showSelection();
+  fitTables();
+}
+
+/** Hides the columns of each table from right to left until it fits. Names, states, reasons and buttons stay. */
+function fitTables() {
+  for (const table of document.querySelectorAll("table")) {
+    const columns = [...(table.rows[0]?.cells ?? [])].map((_, index) => [...table.rows].map((row) => row.cells[index]));
+    columns.flat().forEach((cell) => cell?.removeAttribute("hidden"));
+    for (const cells of table.closest(".log") ? [] : columns.slice(1).reverse()) {
+      if (table.offsetWidth <= (table.parentElement?.clientWidth ?? 0)) break;
+      const stays = ESSENTIAL_COLUMN.test(cells[0]?.textContent ?? "") || cells.some((cell) => cell?.querySelector(".button"));
+      if (!stays) cells.forEach((cell) => cell?.setAttribute("hidden", ""));
+    }
+  }
 }
 
 function checkboxes() {
@@ -288,9 +303,11 @@ document.addEventListener("submit", (event) => {
 });
 addEventListener("pageshow", () => (isSubmitting = false));
 addEventListener("pageshow", showSelection);
+addEventListener("resize", fitTables);
 addEventListener("focus", () => isLoggedOut && void resumeForm());
 
 document.addEventListener("DOMContentLoaded", () => {
+  fitTables();
   const url = new URL(location.href);
   if (url.searchParams.has("done")) {
     url.searchParams.delete("done");

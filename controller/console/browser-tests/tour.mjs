@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, follow, inspect, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/snapshots", "/trash", "/nodes", "/nodes/s1", "/maintenance", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/sessions", "/webhooks", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/snapshots", "/trash", "/nodes", "/nodes/s1", "/pools", "/maintenance", "/targets", "/classes", "/backups", "/schedules", "/mirrors", "/tenants", "/tokens", "/sessions", "/webhooks", "/controllers", "/events", "/audit"];
 /** Valid values for the placeholders that storctl would reject. */
 const SAMPLES = { SIZE: "1Gi", MAX_BYTES_PER_SECOND: "1Gi", PROPERTIES: "a=b", ROLE: "viewer", CHECKSUMS: "on", PROTOCOL: "iscsi" };
 const forms = new Map();
@@ -148,6 +148,23 @@ async function populate(page) {
   return { load, tenantToken };
 }
 
+/** With a name as Kubernetes gives it, the list needs no scrolling and shows the states, on a laptop and on a phone. */
+async function fitLongNames(page) {
+  const name = "kc1.pvc-00e58d19-145a-444a-ab28-6b4e221c1d8f";
+  shell(`storctl volume create ${name} 4Mi --tenant kc1
+    storctl volume set ${name} --property kubernetes/namespace=monitoring,kubernetes/claim=prometheus-data-prometheus-0`);
+  const before = page.viewportSize();
+  for (const width of [390, 1366]) {
+    await page.setViewportSize({ width, height: 768 });
+    await page.goto("/ui/volumes");
+    await sees(page, "tr", /pvc-00e58d19.*healthy.*prometheus-0/s);
+    assert.ok(await page.locator("tr", { hasText: name }).locator(".badge").first().isVisible(), `no state at ${width}`);
+    assert.ok(await page.locator(".scroll").evaluate((box) => box.scrollWidth <= box.clientWidth), `too wide for ${width}`);
+  }
+  await page.setViewportSize(before);
+  await inspect(page, "long-names");
+}
+
 async function readCharts(page) {
   await sees(page, ".axis.times", /\d\d:\d\d:\d\dZ/);
   await page.getByRole("img", { name: "Chart: Throughput" }).hover();
@@ -188,6 +205,7 @@ await withBrowser(async (open) => {
     assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
     await visit(page, "busy", [""]);
     await readCharts(page);
+    await fitLongNames(page);
     const tenant = await logIn(await open(), tenantToken);
     await sees(tenant, ".health", "Your storage is healthy");
     await visit(tenant, "tenant", ["", "/volumes", "/snapshots", "/nodes", "/backups", "/backups/nas", "/volumes/kc1.logs"]);

@@ -8,26 +8,41 @@ use stor_api::problem::Problem;
 
 use crate::{api, widgets};
 
-/// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 18] = [
-    ("Overview", "/ui", "volumes_list"),
-    ("Volumes", "/ui/volumes", "volumes_list"),
-    ("Snapshots", "/ui/snapshots", "snapshots_list"),
-    ("Trash", "/ui/trash", "trash_list"),
-    ("Nodes", "/ui/nodes", "nodes_list"),
-    ("Maintenance", "/ui/maintenance", "rebalance_get"),
-    ("Targets", "/ui/targets", "targets_list"),
-    ("Classes", "/ui/classes", "classes_list"),
-    ("Backups", "/ui/backups", "remotes_list"),
-    ("Schedules", "/ui/schedules", "schedules_list"),
-    ("Mirrors", "/ui/mirrors", "mirrors_list"),
-    ("Tenants", "/ui/tenants", "tenants_list"),
-    ("Tokens", "/ui/tokens", "tokens_list"),
-    ("Sessions", "/ui/sessions", "sessions_list"),
-    ("Webhooks", "/ui/webhooks", "webhooks_list"),
-    ("Controllers", "/ui/controllers", "controllers_list"),
-    ("Events", "/ui/events", "controllers_events"),
-    ("Audit log", "/ui/audit", "audit_list"),
+/// A link: its label, its path and the API operation without which it is hidden.
+type Entry = (&'static str, &'static str, &'static str);
+
+/// The links under their headings.
+#[rustfmt::skip]
+const NAVIGATION: [(&str, &[Entry]); 6] = [
+    ("", &[("Overview", "/ui", "volumes_list")]),
+    ("Storage", &[
+        ("Volumes", "/ui/volumes", "volumes_list"),
+        ("Trash", "/ui/trash", "trash_list"),
+        ("Classes", "/ui/classes", "classes_list"),
+        ("Targets", "/ui/targets", "targets_list"),
+    ]),
+    ("Data protection", &[
+        ("Snapshots", "/ui/snapshots", "snapshots_list"),
+        ("Backups", "/ui/backups", "remotes_list"),
+        ("Schedules", "/ui/schedules", "schedules_list"),
+        ("Mirrors", "/ui/mirrors", "mirrors_list"),
+    ]),
+    ("Machines", &[
+        ("Nodes", "/ui/nodes", "nodes_list"),
+        ("Pools", "/ui/pools", "pools_list"),
+        ("Controllers", "/ui/controllers", "controllers_list"),
+        ("Maintenance", "/ui/maintenance", "rebalance_get"),
+    ]),
+    ("Access", &[
+        ("Tenants", "/ui/tenants", "tenants_list"),
+        ("Tokens", "/ui/tokens", "tokens_list"),
+        ("Sessions", "/ui/sessions", "sessions_list"),
+    ]),
+    ("Activity", &[
+        ("Events", "/ui/events", "controllers_events"),
+        ("Audit log", "/ui/audit", "audit_list"),
+        ("Webhooks", "/ui/webhooks", "webhooks_list"),
+    ]),
 ];
 
 /// What the frame shows of a session.
@@ -90,16 +105,17 @@ fn document(frame: Option<&Frame<'_>>, title: &str, content: &Markup, is_live: b
 
 fn sidebar(frame: &Frame<'_>) -> Markup {
     let identity = frame.identity;
-    let entries = NAVIGATION
-        .iter()
-        .filter(|(.., needs)| identity.operations.iter().any(|one| one == needs));
+    let is_allowed = |(.., needs): &&Entry| identity.operations.iter().any(|one| one == needs);
     let is_current = |path: &str| frame.path == path || (path != "/ui" && frame.path.starts_with(path));
     html! {
         header.sidebar {
             a.brand href="/ui" { img src="/ui/assets/icon.svg" alt="" width="26" height="26"; "Stor" }
             nav aria-label="Main" {
-                @for (label, path, _) in entries {
-                    a href=(path) aria-current=[is_current(path).then_some("page")] { (label) }
+                @for (heading, entries) in NAVIGATION {
+                    @if !heading.is_empty() && entries.iter().any(|entry| is_allowed(&entry)) { p { (heading) } }
+                    @for (label, path, _) in entries.iter().filter(is_allowed) {
+                        a href=(path) aria-current=[is_current(path).then_some("page")] { (label) }
+                    }
                 }
             }
             form.account method="post" action="/ui/logout" {

@@ -52,6 +52,7 @@ pub fn add_to(api: Router) -> Router {
         .route("/ui/link", post(login::create_link))
         .route("/ui/nodes", get(pages::nodes::list))
         .route("/ui/nodes/{name}", get(pages::nodes::detail))
+        .route("/ui/pools", get(pages::pools::page))
         .route("/ui/volumes", get(pages::volumes::page))
         .route("/ui/volumes/{name}", get(pages::volume::page))
         .route("/ui/snapshots", get(pages::snapshots::page))

@@ -44,7 +44,8 @@ pub(crate) fn card(title: &str, buttons: impl Render, content: impl Render) -> M
     html! { section.card { div.heading { h2 { (title) } div.buttons { (buttons) } } (content) } }
 }
 
-/// A table, or `empty` if there are no rows. A column whose title begins with `>` is aligned to the right.
+/// A table, or `empty` if there are no rows. A column whose title begins with `>` is aligned to the right. A
+/// column without content is left out.
 pub(crate) fn table<const N: usize>(
     columns: [&str; N],
     rows: impl IntoIterator<Item = [Markup; N]>,
@@ -60,14 +61,23 @@ pub(crate) fn table_with_titles<const N: usize>(
     rows: impl IntoIterator<Item = [Markup; N]>,
     empty: &str,
 ) -> Markup {
-    let mut rows = rows.into_iter().peekable();
+    let rows: Vec<_> = rows.into_iter().collect();
+    let has_content = |index: usize| {
+        rows.iter()
+            .any(|row| row.get(index).is_some_and(|cell| !cell.0.is_empty()))
+    };
+    let columns: Vec<_> = titles
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| has_content(*index))
+        .collect();
     html! {
-        @if rows.peek().is_none() { p.empty { (empty) } } @else {
+        @if rows.is_empty() { p.empty { (empty) } } @else {
             div.scroll { table {
-                thead { tr { @for (title, right) in titles { th.number[*right] scope="col" { (title) } } } }
-                tbody { @for row in rows {
-                    tr { @for (cell, (_, right)) in row.iter().zip(titles) { td.number[*right] { (cell) } } }
-                } }
+                thead { tr { @for (_, (title, right)) in &columns { th.number[*right] scope="col" { (title) } } } }
+                tbody { @for row in &rows { tr { @for (index, (_, right)) in &columns {
+                    td.number[*right] { @if let Some(cell) = row.get(*index) { (cell) } }
+                } } } }
             } }
         }
     }

@@ -44,16 +44,34 @@ fn manifests(mirrors: &[Mirror]) -> Markup {
     } }
 }
 
-fn groups_card(session: &Session, groups: &[MirrorGroup]) -> Markup {
+/// The actions that change the role of a mirror in its present state.
+fn role_changes(mirror: &Mirror) -> [&'static str; 2] {
+    match mirror.state {
+        MirrorState::Primary => ["mirror-demote", "mirror-rejoin"],
+        _ if mirror.conflict.is_some() => ["mirror-force", "mirror-rejoin"],
+        _ => ["mirror-promote", "mirror-force"],
+    }
+}
+
+fn groups_card(session: &Session, groups: &[MirrorGroup], mirrors: &[Mirror]) -> Markup {
     let row = |group: &MirrorGroup| {
         let names: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
         let parameters = [("group", group.name.as_str())];
+        let members = mirrors
+            .iter()
+            .filter(|mirror| mirror.group.as_ref() == Some(&group.name));
+        let mut actions = vec!["mirror-drill"];
+        for id in members.flat_map(role_changes).chain(["mirror-group-delete"]) {
+            if !actions.contains(&id) {
+                actions.push(id);
+            }
+        }
         [
             text(&group.name),
             backups::remote_link(&group.remote),
             text(names.join(", ")),
             text(group.differences.join("; ")),
-            html! { @for id in ["mirror-drill", "mirror-group-delete"] { (button(session, id, &parameters)) } },
+            html! { @for id in actions { (button(session, id, &parameters)) } },
         ]
     };
     let columns = ["Name", "Remote", "Members", "Differences", ""];
@@ -101,7 +119,7 @@ async fn overview(session: &Session) -> api::Result<Markup> {
     Ok(html! {
         (widgets::heading("Mirrors", html! { @for id in actions { (button(session, id, &[])) } }))
         section.card { (widgets::table(columns, mirrors.iter().map(row), empty)) }
-        (groups_card(session, &groups))
+        (groups_card(session, &groups, &mirrors))
         (manifests(&mirrors))
     })
 }
@@ -122,13 +140,8 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         None => None,
     };
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
-    let actions: &[&str] = match mirror.state {
-        MirrorState::Primary => &["mirror-demote", "mirror-rejoin"],
-        _ if mirror.conflict.is_some() => &["mirror-force", "mirror-rejoin"],
-        _ => &["mirror-promote", "mirror-force"],
-    };
     let buttons = html! {
-        @for id in actions { (button(session, id, &[("names", name)])) }
+        @for id in role_changes(&mirror) { (button(session, id, &[("names", name)])) }
         @if mirror.snapshot.is_some() { (button(session, "volume-clone", &[("volume", name)])) }
         (button(session, "mirror-delete", &[("mirror", name)]))
     };

@@ -6,6 +6,7 @@ pub(crate) mod maintenance;
 pub(crate) mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod overview;
+pub(crate) mod pools;
 pub(crate) mod schedules;
 pub(crate) mod settings;
 pub(crate) mod snapshots;

@@ -5,11 +5,11 @@ use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeLeaving, NodeState, PoolDetails, PoolState};
 
-use super::logs;
+use super::{logs, pools};
 use crate::actions::button;
 use crate::api::{self, encode};
 use crate::session::Session;
-use crate::widgets::{self, badge, bytes, card, chips, number, optional, table, text};
+use crate::widgets::{self, badge, bytes, card, chips, optional, table, text};
 
 fn state(node: &NodeDetails) -> Markup {
     html! {
@@ -115,17 +115,9 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
     let events = logs::events_card(session, &format!("node/{name}")).await?;
     Ok(html! {
         (widgets::heading(html! { (text(name)) " " (state(&node)) }, buttons))
-        @for pool in pools.iter().filter(|pool| !pool.error.is_empty()) {
-            p.notice.bad { "Pool " (text(&pool.name)) ": " (widgets::sentence(&pool.error)) }
-        }
-        @for (pool, extension) in pools.iter().filter_map(|pool| Some((&pool.name, pool.extension.as_ref()?))) {
-            @if extension.running { p.notice { "Pool " (text(pool)) " is being extended." } }
-            @if let Some(error) = &extension.error {
-                p.notice { "The last extension of pool " (text(pool)) " failed. " (widgets::sentence(error)) }
-            }
-        }
+        (pools::notices(&pools))
         div.columns { (card("Details", "", facts)) (card("Prerequisites", "", prerequisites(&node, &pools))) }
-        @if is_storage { (card("Pools", button(session, "pool-create", &params), pool_table(session, &pools))) }
+        @if is_storage { (card("Pools", button(session, "pool-create", &params), pools::table(session, &pools, "No pools yet. Create one in a directory, or on a free disk below."))) }
         @if let Some(disks) = disks { (card("Disks", "", disk_table(session, &disks))) }
         (events)
     })
@@ -160,40 +152,6 @@ fn prerequisites(node: &NodeDetails, pools: &[PoolDetails]) -> Markup {
     html! { ul.prerequisites { @for (label, is_met, remedy) in checks {
         li { (badge(&if is_met { "yes" } else { "no" })) div { (text(label)) @if !is_met { p.remedy { (widgets::sentence(remedy)) } } } }
     } } }
-}
-
-fn pool_table(session: &Session, pools: &[PoolDetails]) -> Markup {
-    let rows = pools.iter().map(|pool| {
-        let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
-        [
-            html! { (text(&pool.name)) p.muted { (text(&pool.kind)) " " (text(&pool.dir)) } },
-            badge(&pool.state),
-            html! { (widgets::capacity(pool.free_bytes, pool.capacity_bytes)) (widgets::forecast(pool.full_in_seconds)) },
-            bytes(pool.promised_bytes),
-            number(pool.replicas),
-            html! { (pool.checksum_errors) @if pool.checksum_errors > 0 { p.muted { (pool.checksum_repairs) " repaired" } } },
-            chips(&pool.tags),
-            html! { (button(session, "pool-set", &params))
-                @if pool.kind != "file" { (button(session, "pool-extend", &params)) }
-                @if pool.state != PoolState::Ready { (button(session, "pool-replace", &params)) }
-                @if pool.checksum_errors > 0 { (button(session, "pool-clear-errors", &params)) }
-            (button(session, "pool-delete", &params)) },
-        ]
-    });
-    table(
-        [
-            "Name",
-            "State",
-            "Used",
-            ">Provisioned",
-            ">Replicas",
-            ">Checksum errors",
-            "Tags",
-            ">",
-        ],
-        rows,
-        "No pools yet. Create one in a directory, or on a free disk below.",
-    )
 }
 
 fn disk_table(session: &Session, disks: &[Disk]) -> Markup {
