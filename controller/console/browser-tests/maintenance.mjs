@@ -66,7 +66,7 @@ async function replaceDisk(page) {
   await act(page, "Replace disk", { Directory: `${directory}/s1/new`, "To confirm": pool });
   await sees(page, "h1", "Maintenance");
   await page.goto("/ui/nodes/s1");
-  await sees(page, "tr", /s1\/new\s*ready/);
+  await sees(page, "tr", /s1\/new\s*s1\s*ready/);
   await waitUntilHealthy(page);
 }
 
