@@ -60,9 +60,9 @@ fn indent(line: &str) -> usize {
 
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
     help.lines()
-        .skip_while(|line| *line != "Commands:")
+        .skip_while(|line| !matches!(*line, "Commands:" | "Getting started:"))
         .skip(1)
-        .take_while(|line| indent(line) > 0)
+        .take_while(|line| !matches!(*line, "Arguments:" | "Options:" | "Global options:"))
         .filter(|line| indent(line) == 2)
         .filter_map(|line| line.split_whitespace().next())
         .filter(|name| *name != "help")
