@@ -307,7 +307,7 @@ pub(crate) fn parse() -> Result<Invocation, ExitCode> {
         Err(error) if error.use_stderr() && status::check::is_requested(&words) => {
             return Err(status::check::unknown(&usage_failure(&error)));
         }
-        Err(error) => suggestions::add(usage(error, &words), &command(), &words),
+        Err(error) => suggestions::add(usage(error, &words), &words),
     };
     let format = requested_format(
         std::env::args_os()

@@ -64,10 +64,11 @@ fn lookup(table: &[(&[&str], &'static str)], word: &str) -> Option<&'static str>
 }
 
 /// Improves the error for an unknown command. Returns any other error unchanged.
-pub(super) fn add(mut error: clap::Error, program: &Command, words: &[OsString]) -> clap::Error {
+pub(super) fn add(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
         return error;
     };
+    let program = &super::command();
     let at = words
         .iter()
         .position(|word| *word == *unknown)
@@ -138,7 +139,7 @@ mod tests {
 
     fn message(line: &str) -> String {
         let words: Vec<OsString> = format!("storctl {line}").split(' ').map(Into::into).collect();
-        add(Invocation::parse(&words).unwrap_err(), &command(), &words).to_string()
+        add(Invocation::parse(&words).unwrap_err(), &words).to_string()
     }
 
     #[test]
