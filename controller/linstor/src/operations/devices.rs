@@ -83,7 +83,7 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
         |other: &Attachment| other.node != key && (!is_multiple || blocks_io(other) || !other.shared);
     let previous = match release(client, definition, is_in_the_way, fence).await {
         Err(error) if error.code == Code::InUse && !is_multiple && may_wait(&volume, &properties) => {
-            return Box::pin(defer(client, definition, node, error)).await;
+            return Box::pin(defer(client, definition, node, has_replica, error)).await;
         }
         Err(error) if error.code == Code::InUse => {
             return Err(error.remedy(format!(
@@ -110,7 +110,7 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
         client.delete(calls::detach(&definition.key, key, false)).await?;
     }
     let mut notes = Vec::from_iter(result?);
-    record_request(client, definition, key, false).await?;
+    record_request(client, definition, key, has_replica, false).await?;
     notes.extend(
         previous
             .iter()
@@ -128,8 +128,14 @@ fn may_wait(volume: &VolumeDetails, properties: &Properties) -> bool {
 }
 
 /// Gives the node a resource without the device, and turns the refusal into a warning.
-async fn defer(client: &Client, definition: &Definition, node: &Node, refusal: Error) -> Result<Vec<Entry>> {
-    record_request(client, definition, node.key(), true).await?;
+async fn defer(
+    client: &Client,
+    definition: &Definition,
+    node: &Node,
+    has_replica: bool,
+    refusal: Error,
+) -> Result<Vec<Entry>> {
+    record_request(client, definition, node.key(), has_replica, true).await?;
     // A request that has set the property in the meantime has not seen this node.
     let definition = Definition::get(client, definition.name()).await?;
     if allows_two_primaries(&definition.effective_properties(client).await?) {
@@ -149,13 +155,9 @@ async fn record_request(
     client: &Client,
     definition: &Definition,
     node: &str,
+    has_replica: bool,
     is_waiting: bool,
 ) -> Result<()> {
-    let has_replica = definition
-        .require_volume()?
-        .replicas
-        .iter()
-        .any(|one| one.node == node);
     let store = |record: &mut DefinitionRecord| {
         if is_waiting || !has_replica || record.resources.contains_key(node) {
             let resource = record.resources.entry(node.to_owned()).or_default();

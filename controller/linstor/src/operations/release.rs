@@ -295,25 +295,22 @@ pub(super) async fn enforce_single_writer(client: &Client, definition: &Definiti
         let nodes = volume.attachments.iter().map(|one| &one.node);
         let (idle, users): (Vec<_>, Vec<_>) = nodes.partition(|node| volume.idle_on.contains(node));
         // Without a user, the first node keeps its device.
-        let Some(&surplus) = idle.get(usize::from(users.is_empty())) else {
-            match users[..] {
-                [] => return Ok(Vec::new()),
-                [user] => {
-                    prevent_return(client, definition, |node| node != user).await?;
-                    return Ok(Vec::new());
-                }
-                _ if poll.wait().await => continue,
-                _ => {}
+        if let Some(&surplus) = idle.get(usize::from(users.is_empty())) {
+            match release(client, definition, |one| one.node == *surplus, Fence::IfUnused).await {
+                Ok(_) => {}
+                Err(error) if error.code == Code::InUse && refusals < MAX_REFUSALS => refusals += 1,
+                Err(error) => return Ok(vec![error.into_warning()]),
             }
+            poll = Poll::new(CLOSE_TIMEOUT);
+        } else if users.len() <= 1 {
+            if let Some(&user) = users.first() {
+                prevent_return(client, definition, |node| node != user).await?;
+            }
+            return Ok(Vec::new());
+        } else if !poll.wait().await {
             return Ok(vec![Entry::warning(
                 "several nodes have the device open; they keep it until the next make-available",
             )]);
-        };
-        match release(client, definition, |one| one.node == *surplus, Fence::IfUnused).await {
-            Ok(_) => {}
-            Err(error) if error.code == Code::InUse && refusals < MAX_REFUSALS => refusals += 1,
-            Err(error) => return Ok(vec![error.into_warning()]),
         }
-        poll = Poll::new(CLOSE_TIMEOUT);
     }
 }
