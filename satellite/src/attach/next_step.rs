@@ -131,6 +131,8 @@ pub struct Facts {
     /// Set while an adopted engine has not identified itself yet. No decision about it is made before this
     /// deadline.
     pub hello_deadline: Option<Instant>,
+    /// The running engine can leave its clients to the one that this node runs at the very next epoch.
+    pub can_hand_over: bool,
     /// The state of the device.
     pub device: Device,
     /// The agent holds the FUSE connection.
@@ -205,6 +207,8 @@ pub enum Step {
     },
     /// Tell the engine to stop.
     StopEngine,
+    /// Tell the engine to stop without failing a request of its clients.
+    HandOver,
     /// Kill the engine.
     Kill,
     /// Attach the loop device, or connect the nbd or ublk device.
@@ -263,6 +267,7 @@ fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
         Engine::Running {
             forwards: Some(_), ..
         } if !access.secondary => promote(facts, row, now),
+        Engine::Running { .. } if facts.can_hand_over => Step::HandOver,
         // The engine has been superseded: the volume has a later epoch, possibly on this same node.
         Engine::Running {
             epoch,

@@ -14,6 +14,7 @@ use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::history::History;
 use stor_tests::medium::Medium;
+use stor_tests::skip;
 use stor_tests::volume::{SIZE, Volume, attachment_spec};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
@@ -367,5 +368,46 @@ fn restored_schedule_prunes_nothing_until_its_retention_is_confirmed() -> anyhow
         // The snapshots of the lost runs are unknown to the catalogue.
         cluster.skip_orphan_check();
         Ok(())
+    })
+}
+
+#[test]
+fn devices_in_use_see_no_error_at_an_adoption() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        if let Some(missing) = skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
+            skip::skipped("the adoption of a device in use", &missing);
+            return Ok(());
+        }
+        let busy = Volume::create(cluster, "adopted-busy", SIZE, &["s1", "s2"])?;
+        let waiting = Volume::create(cluster, "adopted-waiting", SIZE, &["s1", "s3"])?;
+        let backup = cluster.scratch().join("catalogue.backup");
+        cluster.storctl_line(&format!("controller backup {}", backup.display()))?;
+        let mut users = Vec::new();
+        for volume in [waiting, busy] {
+            let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
+            let writer = Writer::start(&medium, OnLoss::Fail)?;
+            writer.wait_for(100)?;
+            users.push((volume, medium, writer));
+        }
+        // Nobody can remove the replica on s3, so the writes of its volume wait.
+        cluster.kill(&["c1", "c2", "c3", "s3"])?;
+        restore(cluster, &backup)?;
+        for node in ["s1", "s2", CLIENT] {
+            cluster.wait_node(node, NodeState::Online)?;
+        }
+        for (volume, _, writer) in &users {
+            let line = format!("volume adopt {} --force --yes", volume.name);
+            wait::until(wait::LONG, "the engine is reported", || {
+                let plan = cluster.storctl_line(&format!("{line} --dry-run"));
+                Ok(plan.is_ok_and(|plan| plan.contains("keep the volume attached")))
+            })?;
+            cluster.storctl_line(&line)?;
+            volume.wait_attached(CLIENT)?;
+            writer.wait_for(100).context(volume.name.to_owned())?;
+        }
+        cluster.start_again(&["s3"])?;
+        users.into_iter().try_for_each(|(volume, medium, writer)| {
+            volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+        })
     })
 }

@@ -60,6 +60,7 @@ fn facts(goal: Goal, epoch: u64, used: u64, now: Instant) -> Facts {
         used: Epoch(used),
         engine: Engine::Absent { not_before: now },
         hello_deadline: None,
+        can_hand_over: false,
         device: Device::None,
         connection: false,
         queueing_driver: None,

@@ -287,23 +287,9 @@ impl VolumeTask {
             }
             return;
         }
-        let transport = match engine.transport {
-            TransportKind::Fuse => Transport::Fuse,
-            TransportKind::Ublk => match self.driver {
-                Some((TransportKind::Ublk, device)) => Transport::Ublk {
-                    device,
-                    mark: super::super::ublk::mark(&self.context.paths, self.volume),
-                },
-                // The ublk device is missing, so the engine is about to be stopped.
-                _ => return,
-            },
-            TransportKind::Nbd => Transport::Nbd {
-                path: self.context.paths.nbd_socket(self.volume),
-            },
-            TransportKind::None => Transport::None,
-            TransportKind::Socket => Transport::Socket {
-                path: self.context.paths.nbd_socket(self.volume),
-            },
+        // Without its ublk device, the engine is about to be stopped.
+        let Some(transport) = self.engine_transport(engine.transport) else {
+            return;
         };
         let config = engine_control::Config {
             name: volume.name.clone(),
@@ -344,6 +330,27 @@ impl VolumeTask {
         }
     }
 
+    /// How an engine serves this kind of transport. `None` if its ublk device is missing.
+    pub(super) fn engine_transport(&self, kind: TransportKind) -> Option<Transport> {
+        Some(match kind {
+            TransportKind::Fuse => Transport::Fuse,
+            TransportKind::Ublk => match self.driver {
+                Some((TransportKind::Ublk, device)) => Transport::Ublk {
+                    device,
+                    mark: super::super::ublk::mark(&self.context.paths, self.volume),
+                },
+                _ => return None,
+            },
+            TransportKind::Nbd => Transport::Nbd {
+                path: self.context.paths.nbd_socket(self.volume),
+            },
+            TransportKind::None => Transport::None,
+            TransportKind::Socket => Transport::Socket {
+                path: self.context.paths.nbd_socket(self.volume),
+            },
+        })
+    }
+
     /// Promotes the running secondary engine to primary. The epoch is persisted before the engine learns it,
     /// so the next engine needs a new epoch whatever the outcome.
     pub(super) fn promote(&mut self, epoch: Epoch, now: Instant) {
@@ -363,11 +370,15 @@ impl VolumeTask {
     }
 
     pub(super) fn stop_engine(&mut self, now: Instant) {
+        self.end_engine(&ToEngine::Stop, now);
+    }
+
+    pub(super) fn end_engine(&mut self, request: &ToEngine, now: Instant) {
         if let Some(running) = &mut self.running {
             tracing::info!(volume = %self.volume, epoch = %running.epoch, "stopping the engine");
             running.stopping = Some(now);
         }
-        self.send(&ToEngine::Stop);
+        self.send(request);
     }
 
     /// Gives up the device of a failed engine. Its users keep their errors, and the next engine starts once they are

@@ -30,6 +30,7 @@ impl VolumeTask {
             used: self.used_epoch,
             engine,
             hello_deadline: self.running.as_ref().and_then(|running| running.hello_deadline),
+            can_hand_over: self.can_hand_over(),
             device: self.device.clone(),
             connection: self.connection.is_some(),
             queueing_driver: self.driver.map(|(transport, _)| transport),
@@ -75,6 +76,24 @@ impl VolumeTask {
             Wanted::Engine(_) if *self.halt.borrow() => Goal::Halt,
             Wanted::Engine(engine) => Goal::Serve(access(engine)),
         }
+    }
+
+    /// See [`Facts::can_hand_over`]. An adoption raises the epoch in this way, under a file system that is in use.
+    pub(super) fn can_hand_over(&self) -> bool {
+        let (Some(running), Some(volume), Some(engine)) = (&self.running, &self.latest, &self.engine) else {
+            return false;
+        };
+        let has_same_access = |config: &engine_control::Config| {
+            self.engine_transport(engine.transport).as_ref() == Some(&config.transport)
+                && config.read_only == engine.read_only
+        };
+        running.epoch.0.checked_add(1) == Some(volume.row.view.epoch.0)
+            && volume.row.owner.as_ref() == Some(&self.context.node)
+            && running.forwards.is_none()
+            && running.features.contains(engine_control::Features::HANDOVER)
+            && running.configured.as_ref().is_some_and(has_same_access)
+            && engine.transport.has_clients()
+            && self.engine_state() != Some(engine_control::State::Failed)
     }
 
     /// Whether the transport has a device, and that device is not connected to the engine.

@@ -105,7 +105,8 @@ impl VolumeTask {
         match origin {
             Origin::Engine { id, change } => {
                 self.relayed.remove(&id);
-                let Some(volume) = volume else {
+                // An engine that learnt of the next epoch would fail the requests that the next engine can complete.
+                let Some(volume) = volume.filter(|_| !self.can_hand_over()) else {
                     return;
                 };
                 let rejection = match &reply {

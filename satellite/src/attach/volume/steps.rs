@@ -3,7 +3,7 @@
 use stor_name::TransportKind;
 use stor_replication::ids::Milestone;
 use stor_replication::volume_row::Change;
-use stor_satellite_control::engine_control::DEFAULT_SECTOR_SIZE;
+use stor_satellite_control::engine_control::{DEFAULT_SECTOR_SIZE, ToEngine};
 use stor_satellite_control::failpoint;
 use tokio::time::Instant;
 
@@ -95,6 +95,7 @@ impl VolumeTask {
                 failpoint::point("engine-promoted");
             }
             Step::StopEngine => self.stop_engine(now),
+            Step::HandOver => self.end_engine(&ToEngine::HandOver, now),
             Step::Kill => self.kill(now, "it did not stop in time"),
         }
     }
