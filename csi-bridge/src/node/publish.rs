@@ -15,6 +15,7 @@ use super::satellite::Device;
 use super::stage::mount_table_error;
 use super::{Node, layout, mounts, read_only_device, run_detached};
 use crate::fields::{path, required, signed};
+use crate::orchestrator;
 use crate::volume_capability::Access;
 use crate::wait::Poller;
 
@@ -310,6 +311,11 @@ async fn publish_block(
         let own = read_only_device::create(device, target, until).await?;
         (own.path, own.number)
     } else {
+        // A bind mount does not keep a device. After a detach, the target would lead to whichever volume gets its
+        // number next. A loop device keeps it open, and the kubelet makes one itself.
+        if !orchestrator::is_kubernetes() {
+            read_only_device::create(device, target, until).await?;
+        }
         (device.path.clone(), device.number)
     };
     mounts::bind(&source, target, false, || Ok(is_device(target, number))).map_err(failed)?;

@@ -2,7 +2,7 @@
 //!
 //! A read-only bind mount does not prevent writes to a device, and the device's own read-only flag would
 //! affect every pod. Each read-only target path therefore gets a loop device. It uses direct I/O, so that it
-//! adds no second cache.
+//! adds no second cache. Outside Kubernetes, a writable target gets one too, only to keep the volume's device open.
 //!
 //! The kernel holds all state. The loop device is backed by a temporary device node whose name identifies the
 //! target path and the volume's device, and sysfs keeps showing that name. A device that a crashed call left
