@@ -68,7 +68,7 @@ pub(super) async fn modify(
             })
             .await?;
         if change.touches(TWO_PRIMARIES) {
-            entries.extend(follow_two_primaries(client, &definition).await?);
+            entries.extend(follow_two_primaries(client, &definition, Some([a.key(), b.key()])).await?);
         }
     } else {
         client

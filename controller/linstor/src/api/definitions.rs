@@ -254,7 +254,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
     let mut entries = vec![Object::Definition.modified(definition.name())];
     entries.extend(warnings);
     if change.touches(TWO_PRIMARIES) {
-        entries.extend(follow_two_primaries(client, &definition).await?);
+        entries.extend(follow_two_primaries(client, &definition, None).await?);
     }
     Ok(Reply::ok(entries))
 }

@@ -56,6 +56,28 @@ fn blocks_io(other: &Attachment) -> bool {
 
 /// Gives a node the device. Returns notes for the client.
 pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Node) -> Result<Vec<Entry>> {
+    let record = definition.record.resources.get(node.key());
+    let has_replica = definition
+        .require_volume()?
+        .replicas
+        .iter()
+        .any(|replica| replica.node == node.key());
+    // The Proxmox plugin sends the same request to look up a path, but only for a node without a resource.
+    let fence = if has_replica || record.is_some_and(|record| record.is_diskless) {
+        Fence::UnlessWriting
+    } else {
+        Fence::UnlessRunning
+    };
+    provide_fencing(client, definition, node, fence).await
+}
+
+/// Like [`provide`]. `fence` says when an offline node that is in the way loses its device.
+async fn provide_fencing(
+    client: &Client,
+    definition: &Definition,
+    node: &Node,
+    fence: Fence,
+) -> Result<Vec<Entry>> {
     let mut volume = definition.require_volume()?.clone();
     // This comes first, so that the request neither waits for the volume nor changes its properties.
     if let Some((reason, remedy)) = volume.attach_obstacle() {
@@ -72,13 +94,6 @@ pub(crate) async fn provide(client: &Client, definition: &Definition, node: &Nod
     let formats = configure(client, definition, &volume, &properties).await? && volume.blank;
     let key = node.key();
     let has_replica = volume.replicas.iter().any(|replica| replica.node == key);
-    let record = definition.record.resources.get(key);
-    // The Proxmox plugin sends the same request to look up a path, but only for a node without a resource.
-    let fence = if has_replica || record.is_some_and(|record| record.is_diskless) {
-        Fence::UnlessWriting
-    } else {
-        Fence::UnlessRunning
-    };
     let is_in_the_way =
         |other: &Attachment| other.node != key && (!is_multiple || blocks_io(other) || !other.shared);
     let previous = match release(client, definition, is_in_the_way, fence).await {
@@ -169,8 +184,12 @@ async fn record_request(
 }
 
 /// Applies a change of `allow-two-primaries`: the nodes that wait get the device, or surplus devices are removed.
-/// Returns notes for the client.
-pub(crate) async fn follow_two_primaries(client: &Client, definition: &Definition) -> Result<Vec<Entry>> {
+/// A change of a connection is only for its `ends`. Returns notes for the client.
+pub(crate) async fn follow_two_primaries(
+    client: &Client,
+    definition: &Definition,
+    ends: Option<[&str; 2]>,
+) -> Result<Vec<Entry>> {
     if !allows_two_primaries(&definition.effective_properties(client).await?) {
         return enforce_single_writer(client, definition).await;
     }
@@ -179,13 +198,14 @@ pub(crate) async fn follow_two_primaries(client: &Client, definition: &Definitio
         .record
         .resources
         .iter()
-        .filter(|(_, one)| one.awaits_device)
+        .filter(|(key, one)| one.awaits_device && ends.is_none_or(|ends| ends.contains(&key.as_str())))
     {
         let Some(node) = Node::find(client, key).await? else {
             continue;
         };
+        // The node may have given up its request long ago, so no running guest is fenced for it.
+        let provided = provide_fencing(client, definition, &node, Fence::IfUnused).await;
         // The property is set, so the request has succeeded.
-        let provided = provide(client, definition, &node).await;
         notes.extend(provided.unwrap_or_else(|error| vec![error.into_warning()]));
     }
     Ok(notes)

@@ -33,7 +33,7 @@ pub(crate) enum Fence {
     UnlessWriting,
     /// Another node may only be looking up the device's path.
     UnlessRunning,
-    /// Data is about to be discarded.
+    /// Data is about to be discarded, or no client is asking for the device now.
     IfUnused,
 }
 
