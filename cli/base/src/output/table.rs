@@ -165,6 +165,12 @@ impl Table {
     pub fn render(&self, width: Option<usize>) -> String {
         let mut visible: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_visible(*i)).collect();
         if let Some(width) = width {
+            if let [first, rest @ ..] = visible.as_slice()
+                && let [second, _, ..] = self.fitting(rest, 0).as_slice()
+                && self.width_of(*first) + GAP + self.width_of(*second) > width
+            {
+                return self.render_on_two_lines(*first, rest, width);
+            }
             visible = self.fitting(&visible, width);
         }
         let widths: Vec<usize> = visible.iter().map(|index| self.width_of(*index)).collect();
@@ -201,6 +207,15 @@ impl Table {
             }
         }
         below
+    }
+
+    /// For rows with two long names, such as those that Kubernetes gives to a volume and its snapshot.
+    fn render_on_two_lines(&self, first: usize, rest: &[usize], width: usize) -> String {
+        let rest = self.fitting(rest, width.saturating_sub(CONTINUATION_INDENT.len()));
+        let (above, below) = (self.render_columns(&[first]), self.render_columns(&rest));
+        let rows = above.lines().zip(below.lines());
+        rows.flat_map(|(above, below)| [above, "\n", CONTINUATION_INDENT, below, "\n"])
+            .collect()
     }
 
     /// Returns the columns that must stay, and as many minor ones as fit. Those with only placeholders come last.
@@ -423,6 +438,19 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn two_long_names_get_a_line_each() {
+        let mut table = Table::new(&["VOLUME", "NAME", "SIZE", "STATE", "CREATED"].map(Column::left));
+        let id = "00e58d19-145a-444a-ab28-6b4e221c1d8f";
+        let (volume, name) = (format!("kc1.pvc-{id}"), format!("snapshot-{id}"));
+        table.row([&volume, &name, "1.0 GiB", "ready", "2027-01-03 02:00:36Z"].map(Cell::from));
+        let text = plain(&table.render(Some(80)));
+        assert!(
+            text.ends_with(&format!("\n{volume}\n    {name}  1.0 GiB  ready\n")),
+            "{text}"
+        );
     }
 
     #[test]
