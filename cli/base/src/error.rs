@@ -136,7 +136,8 @@ impl From<Error> for Failure {
                         "start the controllers that are down, or repair the network between them. If their \
                          addresses have changed, restart them with `stor-controller run --seed \
                          NEW-PEER-ADDRESS-OF-ANOTHER` (see \"Changing addresses\" in docs/admin/controllers.md). \
-                         Attached volumes keep working in the meantime",
+                         If they are lost, see \"Lost controllers\" in docs/admin/recovery.md. Attached volumes keep \
+                         working unless one of their replicas fails",
                     )
             }
             Error::TimedOut {

@@ -198,7 +198,7 @@ impl Failure {
             "the cluster has no leader",
         )
         .because("A majority of the controllers must be running and able to reach each other.")
-        .remedy("start the controllers that are down; attached volumes keep working in the meantime")
+        .remedy("start the controllers that are down; attached volumes keep working unless a replica fails")
         .outcome(Outcome::NotDone)
     }
 
@@ -223,7 +223,7 @@ impl Failure {
         .remedy(format!(
             "start the controllers that are down ({names}) or repair the network between them; if they \
              have new addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` \
-             (\"Changing addresses\" in docs/admin/controllers.md); attached volumes keep working in the meantime"
+             (\"Changing addresses\" in docs/admin/controllers.md); attached volumes keep working unless a replica fails"
         ))
         .outcome(Outcome::NotDone)
     }

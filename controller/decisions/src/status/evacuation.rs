@@ -86,7 +86,8 @@ fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
         .join("; ");
     let name = &node.name;
     let remedy = format!(
-        "fix the listed problems, or delete the snapshot; remove a replica that cannot be resynced with \
+        "fix the listed problems: add a node or a pool if none can take a replica, or delete a snapshot \
+         that cannot be moved; remove a replica that cannot be resynced with \
          storctl replica remove; list the remaining work with storctl node drain {name} --dry-run, or \
          cancel the drain with storctl node undrain {name}"
     );

@@ -295,6 +295,21 @@ fn suspended_remedy(row: &volume::Volume, volume: &Volume, observed: &Observatio
     remedies.join("; ")
 }
 
+/// The way out if nodes are offline, and fewer replicas remain than a write needs.
+fn lower_minimum_remedy(row: &volume::Volume, volume: &Volume) -> Option<String> {
+    let count = |state| {
+        volume
+            .replicas
+            .iter()
+            .filter(|one| one.in_sync && one.state == state)
+            .count()
+    };
+    let (left, needed) = (count(ReplicaState::InSync), row.row.effective_min_in_sync());
+    ((1..needed).contains(&left) && count(ReplicaState::Offline) > 0).then(|| {
+        format!("writes wait for {needed} replicas; to continue with fewer: storctl volume set {} --min-in-sync {left}", row.name)
+    })
+}
+
 /// The remedy for a replica that its node cannot use.
 fn failed_replica_remedy(row: &volume::Volume, replica: &Replica, observed: &Observations) -> String {
     let id = ReplicaId(replica.id);
@@ -394,13 +409,11 @@ pub(super) fn volumes(rows: &[volume::Volume], volumes: &[Volume], observed: &Ob
         };
         if let Some((code, severity, summary, remedy)) = found {
             let message = format!("volume {} {summary}: {}", volume.name, volume.reason);
-            checks.push(check(
-                code,
-                severity,
-                message,
-                object,
-                cause.as_deref().unwrap_or(remedy),
-            ));
+            let mut remedies = vec![cause.unwrap_or_else(|| remedy.to_owned())];
+            if matches!(volume.state, VolumeState::Degraded | VolumeState::Suspended) {
+                remedies.extend(lower_minimum_remedy(row, volume));
+            }
+            checks.push(check(code, severity, message, object, &remedies.join("; ")));
         }
         for replica in volume
             .replicas

@@ -85,8 +85,8 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
                 timeline.restored.as_ref().map_or("?", Time::as_str)
             ),
             "cluster".to_owned(),
-            "bring every node back online and resolve the volumes listed here; this warning then clears \
-             automatically",
+            "bring every node back online, or declare it lost and delete it, and resolve the volumes listed \
+             here; this warning then clears automatically",
         ));
     }
     checks

@@ -262,10 +262,13 @@ pub(super) fn failure(report: &ReplicaStatus) -> Option<String> {
     }
 }
 
-/// Returns the commands that replace an unrecoverable replica, or `None` if no other replica is in sync.
+/// Says how an unrecoverable replica is replaced, or `None` if no other replica is in sync.
 pub(super) fn replacement(row: &volume::Volume, id: ReplicaId) -> Option<String> {
     let name = &row.name;
     row.row.in_sync().any(|other| other != id).then(|| {
+        if row.locations.values().any(|one| one.replaces == Some(id)) {
+            return "its replacement is being rebuilt".to_owned();
+        }
         format!(
             "replace it: storctl replica remove {name} --id {}, then storctl replica add {name}",
             id.0
