@@ -133,6 +133,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,
         ClusterNoun::Replica { verb } => Box::pin(commands::replica::run(context, verb)).await,
         ClusterNoun::Engine { verb } => Box::pin(commands::engine::run(context, verb)).await,
+        ClusterNoun::Cluster { verb } => Box::pin(commands::cluster::run(context, verb)).await,
         ClusterNoun::Rebalance(args) => Box::pin(commands::rebalance::run(context, args)).await,
         ClusterNoun::Controller { verb } => Box::pin(commands::controller::run(context, verb)).await,
         ClusterNoun::Tenant { verb } => Box::pin(commands::tenant::run(context, verb)).await,

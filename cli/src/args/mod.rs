@@ -21,9 +21,9 @@ use clap::{
 };
 
 use crate::commands::{
-    backup, class, completion, controller, declarative, disk, event, login, mirror, node, pool, rebalance,
-    remote, replica, schedule, snapshot, status, support_bundle, target, tenant, token, top, volume, wait,
-    webhook,
+    backup, class, cluster, completion, controller, declarative, disk, event, login, mirror, node, pool,
+    rebalance, remote, replica, schedule, snapshot, status, support_bundle, target, tenant, token, top,
+    volume, wait, webhook,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -112,6 +112,11 @@ pub(crate) enum ClusterNoun {
     Top(top::TopArgs),
     /// Print a link that logs a browser in to the web console, once, with your token
     Console,
+    /// Name the cluster
+    Cluster {
+        #[command(subcommand)]
+        verb: cluster::ClusterVerb,
+    },
     /// Manage nodes
     Node {
         #[command(subcommand)]

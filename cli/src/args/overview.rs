@@ -22,7 +22,15 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Machines and disks",
-        &["node", "disk", "pool", "rebalance", "controller", "engine"],
+        &[
+            "cluster",
+            "node",
+            "disk",
+            "pool",
+            "rebalance",
+            "controller",
+            "engine",
+        ],
     ),
     (
         "Monitoring",

@@ -3,6 +3,7 @@
 pub(super) mod about;
 pub(super) mod backup;
 pub(super) mod class;
+pub(super) mod cluster;
 pub(super) mod completion;
 pub(super) mod controller;
 pub(super) mod declarative;

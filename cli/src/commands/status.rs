@@ -14,15 +14,27 @@ use crate::output::table::Tone;
 
 /// Runs `storctl status`.
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    context.out.object(&context.client.status().await?, render)
+    let details = context.client.status_details().await?;
+    context
+        .out
+        .object(&details, |one| render(&one.status, one.cluster_name.as_deref()))
 }
 
 /// Width of the label column.
 const LABEL_WIDTH: usize = 13;
 
-fn render(status: &Status) -> String {
+fn render(status: &Status, name: Option<&str>) -> String {
     let mut text = String::new();
     section(&mut text, "cluster");
+    match name {
+        Some(name) => line(&mut text, "name", name),
+        None if is_of_tenant(status) => {}
+        None => line(
+            &mut text,
+            "name",
+            "none; set one with `storctl cluster rename NAME`",
+        ),
+    }
     line(&mut text, "id", &status.cluster_id);
     line(&mut text, "version", &status.version);
     let health = match status.health {
@@ -233,7 +245,7 @@ mod tests {
     }
 
     fn plain(status: &Status) -> String {
-        anstream::adapter::strip_str(&render(status)).to_string()
+        anstream::adapter::strip_str(&render(status, Some("berlin"))).to_string()
     }
 
     #[test]

@@ -22,9 +22,9 @@ use uuid::Uuid;
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
-    ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, DATA_GUARDS, ENGINE_ROLLOUTS, FAULT_RECOVERY, FREEZE,
-    INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS, PROTECTION,
-    SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH,
+    ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, CLUSTER_NAMES, DATA_GUARDS, ENGINE_ROLLOUTS,
+    FAULT_RECOVERY, FREEZE, INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS,
+    PROTECTION, SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH,
     VOLUME_FORMATS, when,
 };
 use crate::objects::{
@@ -213,6 +213,18 @@ commands! {
         /// Cluster ID.
         id: Uuid,
     } => init_cluster(*id), since 0;
+    /// Gives the cluster a name.
+    RenameCluster {
+        /// The new name.
+        name: String,
+    } => rename_cluster(name), since CLUSTER_NAMES;
+    /// Records the name of another cluster, unless a later one is known.
+    RecordClusterName {
+        /// ID of that cluster.
+        id: Uuid,
+        /// The name in its site file.
+        name: stor_backup::site::ClusterName,
+    } => record_cluster_name(*id, name), since CLUSTER_NAMES;
     /// Raises the cluster feature version, once every controller supports it.
     #[serde(rename = "raise-level")]
     RaiseFeatureVersion {

@@ -7,7 +7,7 @@
 //! version where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = PROTECTION;
+pub const NEWEST: u32 = CLUSTER_NAMES;
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
 /// with another. Replica moves in progress survive a rollback.
@@ -87,6 +87,8 @@ pub const POOL_DISKS: u32 = 23;
 pub const PROTECTION: u32 = 24;
 /// Replicas can keep a checksum log, once no storage node runs an older release.
 pub const CHECKSUM_LOG: u32 = 24;
+/// Clusters can have names.
+pub const CLUSTER_NAMES: u32 = 25;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

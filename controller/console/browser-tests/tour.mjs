@@ -100,6 +100,10 @@ async function undelete(page) {
 
 /** Fills the cluster through the console, and starts I/O. Returns the process that does it. */
 async function populate(page) {
+  await page.goto("/ui");
+  await act(page, "Rename cluster", { "New name": "berlin" });
+  await sees(page, ".brand", "berlin");
+  assert.equal(await page.title(), "berlin · Overview · Stor");
   await page.goto("/ui/classes");
   await act(page, "Create class", { Name: "gold", Replicas: "3", Spread: "zone" });
   await page.goto("/ui/schedules");

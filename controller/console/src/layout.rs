@@ -76,13 +76,15 @@ pub(crate) fn form_page(frame: Option<&Frame<'_>>, title: &str, content: &Markup
 }
 
 fn document(frame: Option<&Frame<'_>>, title: &str, content: &Markup, is_live: bool) -> Html<String> {
+    let cluster = frame.and_then(|frame| frame.identity.cluster_name.as_ref());
     let page = html! {
         (DOCTYPE)
         html lang="en" {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) " · Stor" }
+                // The cluster comes first, because a narrow tab shows only the beginning.
+                title { @if let Some(name) = cluster { (name) " · " } (title) " · Stor" }
                 link rel="icon" href="/ui/assets/icon.svg";
                 link rel="stylesheet" href="/ui/assets/console.css";
                 script src="/ui/assets/console.js" {}
@@ -109,7 +111,10 @@ fn sidebar(frame: &Frame<'_>) -> Markup {
     let is_current = |path: &str| frame.path == path || (path != "/ui" && frame.path.starts_with(path));
     html! {
         header.sidebar {
-            a.brand href="/ui" { img src="/ui/assets/icon.svg" alt="" width="26" height="26"; "Stor" }
+            a.brand href="/ui" {
+                img src="/ui/assets/icon.svg" alt="" width="26" height="26";
+                (identity.cluster_name.as_deref().unwrap_or("Stor"))
+            }
             nav aria-label="Main" {
                 @for (heading, entries) in NAVIGATION {
                     @if !heading.is_empty() && entries.iter().any(|entry| is_allowed(&entry)) { p { (heading) } }

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 mod annotation;
 mod backup;
 mod checksums;
+mod cluster;
 mod disk;
 mod engine;
 mod enrollment;
@@ -37,6 +38,7 @@ pub use backup::{
     Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup, RestoreInto,
 };
 pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot, PoolDetails};
+pub use cluster::{ClusterName, StatusDetails};
 pub use disk::{DiskDetails, DiskPool, ExtensionStatus};
 pub use engine::{
     Engine, EngineIssue, EngineRollbackSpec, EngineRollout, EngineRolloutState, EngineUpgradeSpec,

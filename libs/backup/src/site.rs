@@ -31,10 +31,29 @@ const MAX_SITES: usize = 256;
 pub struct Site {
     /// ID of the cluster.
     pub cluster: Uuid,
+    /// Its name, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<ClusterName>,
     /// The groups whose primary it is.
     pub groups: Vec<Membership>,
     /// Its standbys by volume ID, each with the reason why it could not take over.
     pub standbys: BTreeMap<Uuid, Option<String>>,
+}
+
+/// The name of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClusterName {
+    /// The name.
+    pub text: String,
+    /// A later name of the same cluster has a higher number.
+    pub sequence: i64,
+}
+
+impl ClusterName {
+    /// Whether a cluster can have this name. Commands also take an ID, so a name must not look like one.
+    pub fn is_valid(text: &str) -> bool {
+        stor_name::check(Kind::Class, text).is_ok() && text.parse::<Uuid>().is_err()
+    }
 }
 
 /// The volumes that a schedule backs up at one instant.
@@ -54,7 +73,7 @@ pub struct Membership {
 impl Site {
     /// Whether the cluster has nothing to tell.
     pub fn is_empty(&self) -> bool {
-        self.groups.is_empty() && self.standbys.is_empty()
+        self.name.is_none() && self.groups.is_empty() && self.standbys.is_empty()
     }
 
     fn is_valid(&self) -> bool {
@@ -66,7 +85,9 @@ impl Site {
                     .all(|name| records::check(Kind::Volume, name).is_ok())
         };
         let mut reasons = self.standbys.values().flatten();
-        self.groups.iter().all(is_named) && !reasons.any(|text| text.contains(char::is_control))
+        self.name.iter().all(|name| ClusterName::is_valid(&name.text))
+            && self.groups.iter().all(is_named)
+            && !reasons.any(|text| text.contains(char::is_control))
     }
 }
 

@@ -6,6 +6,7 @@ mod cost;
 mod database;
 mod groups;
 mod in_place;
+mod names;
 mod promotion;
 mod runbook;
 mod schedules;

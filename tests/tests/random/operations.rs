@@ -248,7 +248,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ]),
     ("they set up a machine or a client; see the suites `setup` and `usability`", &[
         "quickstart", "init", "join", "login", "logout", "context", "console", "node create", "node token", "node delete",
-        "controller add", "controller remove", "controller token",
+        "controller add", "controller remove", "controller token", "cluster rename",
     ]),
     ("they concern access and notification, and touch no data", &[
         "tenant", "token", "oidc", "session", "webhook", "remote grant", "remote revoke", "controller rotate-authority",

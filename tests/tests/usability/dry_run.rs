@@ -27,6 +27,7 @@ volume attach b --node k1 --transport socket";
 const PLANNED: &str = "\
 apply -f {dir}/file.yaml
 rebalance
+cluster rename berlin
 node create s8 127.0.0.8
 node set s1 --property zone=a
 node cordon s1 s2

@@ -54,8 +54,8 @@ pub(crate) enum MirrorVerb {
         /// Remote that the clusters share [default: that of the volume's mirror or schedules, or the only one]
         #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
         remote: Option<String>,
-        /// ID of the only other cluster that may promote without --force [default: any]
-        #[arg(long, value_name = "CLUSTER-ID")]
+        /// Name or ID of the only other cluster that may promote without --force [default: any]
+        #[arg(long, value_name = "CLUSTER")]
         successor: Option<String>,
         /// Demote even if the other clusters report that they cannot take over
         #[arg(long)]

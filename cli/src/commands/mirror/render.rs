@@ -72,6 +72,7 @@ pub(super) fn table(mirrors: &[Mirror]) -> Table {
 pub(super) fn group_table(groups: &[MirrorGroup]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
+        Column::optional("PRIMARY"),
         Column::left("REMOTE"),
         Column::left("MEMBERS"),
         Column::left("NEW MEMBERS"),
@@ -81,6 +82,7 @@ pub(super) fn group_table(groups: &[MirrorGroup]) -> Table {
         let members: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
         table.row([
             group.name.clone().into(),
+            group.primary_cluster_name.clone().unwrap_or_default().into(),
             group.remote.clone().into(),
             members.join(", ").into(),
             if group.creates_standbys {

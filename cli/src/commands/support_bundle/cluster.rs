@@ -38,7 +38,7 @@ pub(super) async fn collect(archive: &mut Archive, client: &Client, deadline: In
     let pages = controllers
         .iter()
         .map(|controller| before(deadline, text(controller.controller_metrics())));
-    let (pages, status) = tokio::join!(join_all(pages), before(deadline, json(client.status())));
+    let (pages, status) = tokio::join!(join_all(pages), before(deadline, json(client.status_details())));
     for (number, (url, page)) in (1..).zip(client.urls().iter().zip(pages)) {
         let page = page.map(|page| format!("# {url}\n{page}"));
         let page = page.map_err(|failure| format!("{url}: {}", failure.title));

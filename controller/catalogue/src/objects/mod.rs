@@ -11,6 +11,7 @@ pub mod ceiling;
 pub mod checksums;
 pub mod class;
 pub mod cluster;
+pub mod cluster_name;
 pub mod engine_rollout;
 pub mod enrollment;
 pub mod event;

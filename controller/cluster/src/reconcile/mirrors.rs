@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use stor_backup::Record;
 use stor_backup::job::History;
 use stor_backup::site::Claim;
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::feature_version::SITES;
 use stor_catalogue::mirror::{self, AdvanceMirrors, Mirror, MirrorStep};
 use stor_catalogue::remote::{self, Remote};
@@ -135,14 +136,14 @@ impl Mirrors {
             all.insert(mirror.volume, facts);
         }
         let setting = Setting {
-            cluster: cluster::cluster_id(view.rows()).await?.unwrap_or_default(),
+            clusters: &Clusters::load(view.rows()).await?,
             has_sites: cluster::feature_version(view.rows()).await? >= SITES,
             groups: &mirror::groups(view.rows()).await?,
         };
         let mut steps = Vec::new();
         for mut advance in decide(&all, setting) {
             if matches!(advance.step, MirrorStep::Promote) {
-                let Some(step) = self.claim(cluster, setting.cluster, &advance, (&rows, &remotes)) else {
+                let Some(step) = self.claim(cluster, setting.clusters, &advance, (&rows, &remotes)) else {
                     continue;
                 };
                 advance.step = step;
@@ -174,7 +175,7 @@ impl Mirrors {
     fn claim(
         &mut self,
         cluster: &Arc<Cluster>,
-        own: Uuid,
+        clusters: &Clusters,
         promotion: &AdvanceMirrors,
         (rows, remotes): (&[(Mirror, Volume)], &[Remote]),
     ) -> Option<MirrorStep> {
@@ -184,7 +185,7 @@ impl Mirrors {
             .iter()
             .map(|one| Some((one.volume, one.followed()?.branch())));
         let claim = Claim {
-            cluster: own,
+            cluster: clusters.own,
             branches: branches.collect::<Option<_>>()?,
         };
         let first = mirrors.first()?;
@@ -203,8 +204,9 @@ impl Mirrors {
         let result = result_of(request)?;
         watch.claim = None;
         Some(match result {
-            Ok(Some(other)) if other != own => MirrorStep::Withdraw(format!(
-                "the promotion was given up: cluster {other} has claimed it first"
+            Ok(Some(other)) if other != clusters.own => MirrorStep::Withdraw(format!(
+                "the promotion was given up: cluster {} has claimed it first",
+                clusters.label(other)
             )),
             Ok(_) => MirrorStep::Promote,
             Err(reason) => MirrorStep::Fail(format!("the promotion cannot be claimed: {reason}")),

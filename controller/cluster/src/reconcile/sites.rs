@@ -1,12 +1,14 @@
-//! The leader's task for mirror groups. It exchanges the site files of each remote, records the groups that follow from
-//! them, and creates the standbys of new members. A pass never waits for a remote.
+//! The leader's task for mirror groups. It exchanges the site files of each remote, records the groups and the names
+//! of clusters in them, and creates the standbys of new members. A pass never waits for a remote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_backup::site::{self, Exchange, Site};
+use stor_catalogue::cluster::feature_version;
 use stor_catalogue::command::By;
+use stor_catalogue::feature_version::CLUSTER_NAMES;
 use stor_catalogue::mirror::{AdvanceMirrors, DeleteMirrorGroup, MirrorGroup, MirrorStep, RemoteFindings};
 use stor_catalogue::remote::Remote;
 use stor_catalogue::{Action, recovery};
@@ -147,7 +149,7 @@ impl Task for Sites {
 impl Sites {
     async fn reconcile(&mut self, cluster: &Arc<Cluster>) -> Result<Vec<Action>, ClusterError> {
         let mut view = cluster.local_read_view().await?;
-        let local = Local::load(&mut view).await?;
+        let mut local = Local::load(&mut view).await?;
         if !local.has_sites {
             return Ok(Vec::new());
         }
@@ -157,7 +159,7 @@ impl Sites {
             let (name, key) = (&remote.spec.name, (remote.spec.name.clone(), remote.revision));
             let mut watch = before.remove(&key).unwrap_or_else(|| Watch {
                 sent: Site {
-                    cluster: local.cluster,
+                    cluster: local.clusters.own,
                     ..Site::default()
                 },
                 ..Watch::default()
@@ -172,6 +174,18 @@ impl Sites {
                     .flat_map(|risk| record_risk(&local, name, risk.as_ref())),
             );
             self.remotes.insert(key, watch);
+        }
+        let names: Vec<_> = self
+            .remotes
+            .values()
+            .flat_map(|watch| local.clusters.learn(&watch.others))
+            .collect();
+        if !names.is_empty() && feature_version(view.rows()).await? >= CLUSTER_NAMES {
+            actions.extend(
+                names
+                    .into_iter()
+                    .map(|(id, name)| Action::RecordClusterName { id, name }),
+            );
         }
         let others = self.remotes.values().flat_map(|watch| &watch.others);
         *stor_host::lock(&cluster.standbys) = others.flat_map(|site| site.standbys.keys().copied()).collect();
@@ -188,7 +202,7 @@ impl Sites {
         for mut group in groups {
             // A restored catalogue may lack standbys that exist.
             if group.template.is_some()
-                && group.primary != local.cluster
+                && group.primary != local.clusters.own
                 && !recovery::must_retain(view.rows()).await?
             {
                 self.create_standbys(cluster, &mut view, &mut group).await?;

@@ -1,4 +1,4 @@
-//! The actions on nodes, pools, tenants, tokens, sessions and controllers.
+//! The actions on the cluster and its nodes, pools, tenants, tokens, sessions and controllers.
 
 use stor_input::settings::Kind::Tenant;
 
@@ -47,6 +47,18 @@ const TENANT_FIELDS: &[Field] = &[
 const DAYS: Field = optional("days", "Days until it expires", Number, "--days", "never");
 
 pub(super) const ACTIONS: &[Action] = &[
+    Action {
+        id: "cluster-rename",
+        label: "Rename cluster",
+        title: "Rename the cluster",
+        description: "The console, the status and the mirrors of other clusters show this name.",
+        operation: "cluster_rename",
+        request: "POST /cluster/rename",
+        command: "cluster rename {name}",
+        fields: &[required("name", "New name", Text, "", "berlin")],
+        page: "/ui",
+        ..DEFAULTS
+    },
     Action {
         id: "node-create",
         label: "Add storage node",

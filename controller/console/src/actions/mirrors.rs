@@ -145,7 +145,7 @@ pub(super) const ACTIONS: &[Action] = &[
             REMOTE,
             optional(
                 "successor",
-                "ID of the cluster that takes over",
+                "Name or ID of the cluster that takes over",
                 Text,
                 "--successor",
                 "any",

@@ -204,20 +204,21 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
         }
         Then::ShowWarnings => {
             let response: serde_json::Value = session.api.send(call.returning()).await?;
-            let warnings = response
-                .get("warnings")
-                .and_then(|all| all.as_array())
-                .cloned()
-                .unwrap_or_default();
+            let texts = |key: &str| -> Vec<&str> {
+                let all = response.get(key).and_then(|all| all.as_array());
+                all.into_iter().flatten().filter_map(|one| one.as_str()).collect()
+            };
+            let (warnings, clones) = (texts("warnings"), texts("volumes"));
             let manifests = response
                 .get("manifests")
                 .and_then(|text| text.as_str())
                 .unwrap_or_default();
-            if warnings.is_empty() && manifests.is_empty() {
+            if warnings.is_empty() && clones.is_empty() && manifests.is_empty() {
                 return Ok(open(action.page));
             }
             let result = html! {
-                @for warning in warnings.iter().filter_map(|one| one.as_str()) { p.notice.warn { (widgets::text(warning)) } }
+                @for warning in warnings { p.notice.warn { (widgets::text(warning)) } }
+                @if !clones.is_empty() { p { "Delete these clones after the drill:" @for name in clones { " " (widgets::link("volume", name)) } } }
                 @if !manifests.is_empty() { p { "Create the namespaces, and apply this:" } (widgets::command(manifests)) }
             };
             (fill_text(action.title, params), result)

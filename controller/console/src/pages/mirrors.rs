@@ -68,13 +68,19 @@ fn groups_card(session: &Session, groups: &[MirrorGroup], mirrors: &[Mirror]) ->
         }
         [
             text(&group.name),
+            text(
+                group
+                    .primary_cluster_name
+                    .as_ref()
+                    .unwrap_or(&group.primary_cluster),
+            ),
             backups::remote_link(&group.remote),
             text(names.join(", ")),
             text(group.differences.join("; ")),
             html! { @for id in actions { (button(session, id, &parameters)) } },
         ]
     };
-    let columns = ["Name", "Remote", "Members", "Differences", ""];
+    let columns = ["Name", "Primary", "Remote", "Members", "Differences", ""];
     html! { @if !groups.is_empty() { (card("Groups", "", widgets::table(columns, groups.iter().map(row), ""))) } }
 }
 
@@ -105,7 +111,7 @@ async fn overview(session: &Session) -> api::Result<Markup> {
         "Tenant",
         ">Size",
     ];
-    let empty = "No mirrors yet. A mirror keeps a standby copy of another cluster's volume.";
+    let empty = "No mirrors in this cluster. A mirror keeps a standby copy of another cluster's volume, and is listed where that copy is.";
     let actions = [
         "mirror-create",
         "mirror-group-create",

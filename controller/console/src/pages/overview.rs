@@ -52,8 +52,8 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
     let online = controllers.iter().filter(|one| one.online).count() as u64;
     let healthy = status.volumes.get("healthy").copied().unwrap_or_default();
     let pools = status.pools.iter().map(|pool| {
-let parts = node_pools.iter().filter(|one| one.name == pool.name);
-let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node))).min();
+        let parts = node_pools.iter().filter(|one| one.name == pool.name);
+        let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node))).min();
         [
             text(&pool.name),
             number(pool.nodes),
@@ -64,7 +64,7 @@ let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node)))
         ]
     });
     Ok(html! {
-        (widgets::heading("Overview", button(session, "volume-create", &[])))
+        (widgets::heading("Overview", html! { @for id in ["cluster-rename", "volume-create"] { (button(session, id, &[])) } }))
         (health(&status, "The cluster"))
         div.tiles {
             (tile("/ui/volumes", healthy, status.volumes.values().sum(), "volumes healthy"))
@@ -84,6 +84,7 @@ let first_full = parts.filter_map(|one| Some((one.full_in_seconds?, &one.node)))
         @if let Ok(io) = &io { (pool_loads(io)) }
         (running)
         (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
+        p.muted { "Cluster ID: " (status.cluster_id) }
     })
 }
 

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use stor_api::name;
 use stor_backup::lineage::{self, Marker};
 use stor_backup::{Description, Record};
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::mirror::{Configuration, Mirror, PublishedSchedule, RemoteFindings};
 use stor_catalogue::schedule::{Retention, StoredScheduleSpec, Target};
-use uuid::Uuid;
 
 use crate::schedule::{Cron, MAX_NAME};
 
@@ -15,7 +15,11 @@ use crate::schedule::{Cron, MAX_NAME};
 const RECENT_BACKUPS: usize = 8;
 
 /// The newest backup of the branch that a standby follows, or the conflict at which it stops.
-pub(super) fn head<'a>(mirror: &Mirror, records: &'a [Record]) -> Result<Option<&'a Description>, String> {
+pub(super) fn head<'a>(
+    mirror: &Mirror,
+    records: &'a [Record],
+    clusters: &Clusters,
+) -> Result<Option<&'a Description>, String> {
     let tips = lineage::tips(records);
     let Some(head) = tips.first().copied() else {
         return Ok(None);
@@ -24,13 +28,15 @@ pub(super) fn head<'a>(mirror: &Mirror, records: &'a [Record]) -> Result<Option<
     if let Some(rival) = tips.get(1).filter(|tip| tip.lineage.generation() == generation) {
         return Err(format!(
             "clusters {} and {} were both promoted to generation {generation}",
-            head.cluster_id, rival.cluster_id
+            clusters.label(head.cluster_id),
+            clusters.label(rival.cluster_id)
         ));
     }
     match mirror.followed() {
         Some(own) if own.branch() != head.branch() && !head.descends_from(own) => Err(format!(
             "the primary in cluster {} lacks the data of backup {}, which this standby has",
-            head.cluster_id, own.backup
+            clusters.label(head.cluster_id),
+            own.backup
         )),
         _ => Ok(Some(head)),
     }
@@ -40,17 +46,20 @@ pub(super) fn head<'a>(mirror: &Mirror, records: &'a [Record]) -> Result<Option<
 pub fn final_backup<'a>(
     mirror: &Mirror,
     records: &'a [Record],
-    cluster: Uuid,
+    clusters: &Clusters,
 ) -> Result<&'a Description, String> {
-    let head = head(mirror, records)?.ok_or("the remote has no backup of its primary")?;
+    let head = head(mirror, records, clusters)?.ok_or("the remote has no backup of its primary")?;
     match head.lineage.marker {
         Some(Marker::Demoted {
             successor: Some(other),
-        }) if other != cluster => Err(format!("its primary was demoted in favour of cluster {other}")),
+        }) if other != clusters.own => Err(format!(
+            "its primary was demoted in favour of cluster {}",
+            clusters.label(other)
+        )),
         Some(Marker::Demoted { .. }) => Ok(head),
         _ => Err(format!(
             "its primary in cluster {} has not made a final backup",
-            head.cluster_id
+            clusters.label(head.cluster_id)
         )),
     }
 }
@@ -66,21 +75,22 @@ pub fn can_rejoin(own: &Description, records: &[Record]) -> bool {
 }
 
 /// Describes a rival that is not older than the primary of `own`. Only the newer of two primaries can hand over.
-pub fn newer_rival(own: &Description, records: &[Record]) -> Option<String> {
+pub fn newer_rival(own: &Description, records: &[Record], clusters: &Clusters) -> Option<String> {
     let is_newer = |tip: &&Description| {
         tip.branch() != own.branch() && tip.lineage.generation() >= own.lineage.generation()
     };
-    lineage::rival(own, records).filter(|_| lineage::tips(records).iter().any(is_newer))
+    lineage::labelled_rival(own, records, |id| clusters.label(id))
+        .filter(|_| lineage::tips(records).iter().any(is_newer))
 }
 
 /// Describes what the remote has that a forced promotion would lack.
-pub fn newer_data(mirror: &Mirror, records: &[Record], cluster: Uuid) -> Option<String> {
+pub fn newer_data(mirror: &Mirror, records: &[Record], clusters: &Clusters) -> Option<String> {
     let own = mirror.followed().filter(|_| mirror.follows())?;
-    let head = match head(mirror, records) {
+    let head = match head(mirror, records, clusters) {
         Ok(head) => head.filter(|head| head.snapshot_id != own.snapshot_id && head.descends_from(own))?,
         Err(conflict) => return Some(conflict),
     };
-    Some(if final_backup(mirror, records, cluster).is_ok() {
+    Some(if final_backup(mirror, records, clusters).is_ok() {
         format!(
             "the remote has the final backup {}, so a promotion without --force would lose nothing",
             head.backup
@@ -173,7 +183,7 @@ fn followed_schedule(
 }
 
 /// The findings of a mirror after its newest backups were read, or could not be.
-pub fn findings(mirror: &Mirror, history: Result<&[Record], &str>, cluster: Uuid) -> RemoteFindings {
+pub fn findings(mirror: &Mirror, history: Result<&[Record], &str>, clusters: &Clusters) -> RemoteFindings {
     let known = mirror.findings.clone();
     let records = match history {
         Ok([]) if !mirror.has_newest_data() => Err("the remote has no backup of its primary"),
@@ -199,11 +209,11 @@ pub fn findings(mirror: &Mirror, history: Result<&[Record], &str>, cluster: Uuid
             .as_ref()
             .map_or(known.schedule, |one| followed_schedule(one, &branch)),
         conflict: if mirror.follows() {
-            head(mirror, records).err()
+            head(mirror, records, clusters).err()
         } else {
-            lineage::rival(&mirror.own_tip(cluster), records)
+            lineage::labelled_rival(&mirror.own_tip(clusters.own), records, |id| clusters.label(id))
         },
-        has_final: final_backup(mirror, records, cluster).is_ok(),
+        has_final: final_backup(mirror, records, clusters).is_ok(),
         outage: None,
         configuration: published.map(Box::new).or(known.configuration),
         promotion_risk: known.promotion_risk,

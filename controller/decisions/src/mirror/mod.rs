@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stor_backup::{Description, Record};
 use stor_catalogue::backup::InPlace;
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::mirror::{AdvanceMirrors, Mirror, MirrorGroup, MirrorStep, RemoteFindings};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
 use stor_catalogue::volume::Volume;
@@ -22,8 +23,8 @@ pub use findings::{can_rejoin, final_backup, findings, newer_data, newer_rival};
 /// What the leader knows about its cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting<'a> {
-    /// ID of the cluster.
-    pub cluster: Uuid,
+    /// Its ID, and the names of all clusters.
+    pub clusters: &'a Clusters,
     /// Whether the cluster has the feature version [`stor_catalogue::feature_version::SITES`].
     pub has_sites: bool,
     /// Its mirror groups.
@@ -157,7 +158,7 @@ impl Facts<'_> {
 
     /// The findings to record, if they have changed.
     fn news(&self, setting: Setting<'_>) -> Option<RemoteFindings> {
-        let mut found = findings(self.mirror, self.history?, setting.cluster);
+        let mut found = findings(self.mirror, self.history?, setting.clusters);
         found.configuration.take_if(|_| !setting.has_sites);
         (found != self.mirror.findings).then_some(found)
     }
@@ -177,7 +178,7 @@ impl Facts<'_> {
         if !self.is_usable() || self.news(setting).is_some() || self.is_busy() || self.has_lost_handover() {
             return None;
         }
-        match final_backup(self.mirror, records, setting.cluster) {
+        match final_backup(self.mirror, records, setting.clusters) {
             Ok(last) => (self.mirror.staged.is_none() && self.holds(last)).then_some(Ok(())),
             Err(reason) => Some(Err(reason)),
         }
@@ -291,7 +292,9 @@ impl Facts<'_> {
 
     /// The newest backup that does not take the standby back in time, nor away from its group.
     fn next_backup(&self, all: &All<'_>, setting: Setting<'_>) -> Option<&Record> {
-        let branch = head(self.mirror, self.records()).ok()??.branch();
+        let branch = head(self.mirror, self.records(), setting.clusters)
+            .ok()??
+            .branch();
         let is_complete = |next: &Description| {
             self.members(next, all).iter().all(|member| {
                 member.has_reached(next)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stor_backup::site::Site;
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::mirror::Mirror;
 use stor_catalogue::volume::Volume;
 use stor_input::text::printable;
@@ -28,13 +29,18 @@ pub fn standbys(mirrors: &[(Mirror, Volume)], remote: &str) -> BTreeMap<Uuid, Op
 }
 
 /// Why no cluster is able to take over all of `volumes`. Empty if one is, or if none is known to have a standby.
-pub fn obstacles(volumes: &[(Uuid, &str)], successor: Option<Uuid>, sites: &[Site]) -> Vec<String> {
+pub fn obstacles(
+    volumes: &[(Uuid, &str)],
+    successor: Option<Uuid>,
+    sites: &[Site],
+    clusters: &Clusters,
+) -> Vec<String> {
     let is_candidate = |site: &&Site| match successor {
         Some(cluster) => site.cluster == cluster,
         None => volumes.iter().any(|(id, _)| site.standbys.contains_key(id)),
     };
     let of_site = |site: &Site| -> Vec<String> {
-        let cluster = site.cluster;
+        let cluster = clusters.label(site.cluster);
         let obstacle = |(id, name): &(Uuid, &str)| match site.standbys.get(id) {
             None => Some(format!("cluster {cluster} has no standby of {name}")),
             Some(reason) => Some(format!(

@@ -151,7 +151,12 @@ fn one_cluster_must_be_able_to_take_over_all_volumes() {
         (vec![partial, able.clone()], None, 0),
         (vec![able, failing], Some(id(3)), 1),
     ] {
-        let found = successor::obstacles(&[(id(1), "v1"), (id(2), "v2")], successor, &sites);
+        let found = successor::obstacles(
+            &[(id(1), "v1"), (id(2), "v2")],
+            successor,
+            &sites,
+            &Clusters::unnamed(OWN),
+        );
         assert_eq!(found.len(), count, "{found:?}");
     }
 }

@@ -8,6 +8,7 @@ mod ca_rotation;
 mod claims;
 mod classes;
 mod clones;
+mod cluster_name;
 mod controllers;
 mod engines;
 mod events;
@@ -240,6 +241,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(annotations::set), Operator, OwnObjects)
         .route(endpoint!(annotations::delete), Operator, OwnObjects)
         .route(endpoint!(status::status), Viewer, OwnObjects)
+        .route(endpoint!(cluster_name::rename), Admin, NoTenants)
         .route(endpoint!(io::history), Viewer, NoTenants)
         .route(endpoint!(webhooks::list), Admin, NoTenants)
         .route(endpoint!(webhooks::create), Admin, NoTenants)

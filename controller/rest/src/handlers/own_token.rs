@@ -6,6 +6,8 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use stor_api::objects::Identity;
 use stor_api::problem::Problem;
+use stor_catalogue::cluster_name;
+use stor_cluster::cluster::Context;
 
 use crate::auth::authorize::{Authorized, Operation};
 use crate::extract::{NoParams, Params};
@@ -17,6 +19,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| super::leader_rou
 #[utoipa::path(get, path = "/api/v1/own-token", operation_id = "tokens_own", tag = "tokens",
     responses((status = 200, body = Identity), (status = "default", body = Problem)))]
 pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     Extension(caller): Extension<Authorized>,
     Params(NoParams {}): Params<NoParams>,
 ) -> HandlerResult {
@@ -24,11 +27,12 @@ pub(super) async fn get(
         .iter()
         .filter(|operation| operation.requirement.is_met(caller.role));
     let name = super::sessions::bare_name(&caller.name);
-    Ok(Json(Identity::new(
+    let mut identity = Identity::new(
         name,
         super::tokens::role_to_api(caller.role.word()),
         caller.tenant,
         permitted.map(|operation| operation.id.clone()).collect(),
-    ))
-    .into_response())
+    );
+    identity.cluster_name = cluster_name::own(ctx.cluster().local_read_view().await?.rows()).await?;
+    Ok(Json(identity).into_response())
 }

@@ -2,10 +2,10 @@
 
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use stor_api::objects::{Check, Page, Status};
+use stor_api::objects::{Check, Page, StatusDetails};
 use stor_api::problem::Problem;
 use stor_catalogue::volume::{self, VolumeFilter};
-use stor_catalogue::{cluster, node, snapshot};
+use stor_catalogue::{cluster, cluster_name, node, snapshot};
 use stor_cluster::cluster::Context;
 use stor_cluster::reconcile::status::summarize;
 use stor_decisions::status;
@@ -16,10 +16,11 @@ use crate::response::{HandlerResult, paginate};
 
 /// Get a summary of the cluster's status. A tenant gets only its own volumes and their checks.
 #[utoipa::path(get, path = "/api/v1/status", operation_id = "controllers_status", tag = "cluster",
-    responses((status = 200, body = Status), (status = "default", body = Problem)))]
+    responses((status = 200, body = StatusDetails), (status = "default", body = Problem)))]
 pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
     let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
-    if let Some(tenant) = ctx.tenant() {
+    let name = cluster_name::own(triage.view.rows()).await?;
+    let status = if let Some(tenant) = ctx.tenant() {
         let view = &mut triage.view;
         let id = cluster::cluster_id(view.rows())
             .await?
@@ -28,10 +29,11 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
         let total = require_tenant(view, tenant).await?.volumes;
         let mut rows = volume::volumes(view.rows(), &triage.notable).await?;
         rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
-        return Ok(Json(status::tenant_status(id, &rows, total, &view.observations)).into_response());
-    }
-    let (status, _) = summarize(ctx.cluster(), &mut triage).await?;
-    Ok(Json(status).into_response())
+        status::tenant_status(id, &rows, total, &view.observations)
+    } else {
+        summarize(ctx.cluster(), &mut triage).await?.0
+    };
+    Ok(Json(StatusDetails::new(status, name)).into_response())
 }
 
 /// List inconsistencies between the catalogue and the data on the nodes, each with a remedy.

@@ -1,11 +1,20 @@
-//! Calls for nodes, pools, controllers, engines and webhooks.
+//! Calls for the cluster and its nodes, pools, controllers, engines and webhooks.
 
 use super::{Call, Method};
 use crate::maintenance::{PoolExtension, PoolReplacement, Rebalance, RebalanceSpec};
 use crate::objects::{
-    EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeCheck, NodeDetails, NodeSpec, NodeUpdate,
-    OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec, Webhook, WebhookDelivery, WebhookSpec,
+    ClusterName, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeCheck, NodeDetails,
+    NodeSpec, NodeUpdate, OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec, Webhook, WebhookDelivery,
+    WebhookSpec,
 };
+
+/// Gives the cluster a name.
+pub fn rename_cluster(name: &str) -> Call<ClusterName> {
+    let name = name.to_owned();
+    Call::new(Method::POST, &["cluster", "rename"])
+        .body(&ClusterName { name })
+        .returning()
+}
 
 /// Registers a node.
 pub fn create_node(spec: &NodeSpec) -> Call<Node> {

@@ -7,13 +7,18 @@ use crate::objects::{
     Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
     DiskDetails, Engine, EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, NodeDetails,
     Orphan, Page, Pool, PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails,
-    Status, StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails, Tombstone, Volume,
-    VolumeDetails, Webhook,
+    Status, StatusDetails, StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails,
+    Tombstone, Volume, VolumeDetails, Webhook,
 };
 
 impl Client {
     /// A summary of the cluster's status.
     pub async fn status(&self) -> Result<Status, Error> {
+        self.get("/api/v1/status").await
+    }
+
+    /// Like [`Self::status`], with the cluster's name.
+    pub async fn status_details(&self) -> Result<StatusDetails, Error> {
         self.get("/api/v1/status").await
     }
 

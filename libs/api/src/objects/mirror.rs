@@ -56,7 +56,7 @@ pub struct MirrorSwitch {
     /// For a volume that is no mirror yet: the shared remote. The default is that of its schedules, or the only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<String>,
-    /// For a demotion: the ID of the only other cluster that may promote without force.
+    /// For a demotion: the name or ID of the only other cluster that may promote without force.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<String>,
 }
@@ -104,6 +104,9 @@ pub struct MirrorGroup {
     pub remote: String,
     /// ID of the cluster that is, or last was, the primary.
     pub primary_cluster: String,
+    /// Name of that cluster, if it has one. Its ID follows in parentheses if another cluster has the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_cluster_name: Option<String>,
     /// Whether later members get standbys automatically.
     pub creates_standbys: bool,
     /// The members, by name.

@@ -218,6 +218,9 @@ pub struct Identity {
     pub tenant: Option<String>,
     /// The ids of the operations that the role may call, as in the OpenAPI document.
     pub operations: Vec<String>,
+    /// Name of the cluster that has answered, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub cluster_name: Option<String>,
 }
 
 impl Identity {
@@ -228,6 +231,7 @@ impl Identity {
             role,
             tenant,
             operations,
+            cluster_name: None,
         }
     }
 }

@@ -162,6 +162,15 @@ pub fn tips(records: &[Record]) -> Vec<&Description> {
 
 /// Describes another primary of the volume whose primary has made `own`.
 pub fn rival(own: &Description, records: &[Record]) -> Option<String> {
+    labelled_rival(own, records, |cluster| cluster.to_string())
+}
+
+/// Like [`rival`], for a caller that knows the names of clusters.
+pub fn labelled_rival(
+    own: &Description,
+    records: &[Record],
+    label: impl Fn(Uuid) -> String,
+) -> Option<String> {
     if own.lineage.is_aside || own.lineage.is_final() {
         return None;
     }
@@ -179,7 +188,7 @@ pub fn rival(own: &Description, records: &[Record]) -> Option<String> {
     })?;
     Some(format!(
         "cluster {} has made backup {} as the primary of generation {}",
-        tip.cluster_id,
+        label(tip.cluster_id),
         tip.backup,
         tip.lineage.generation()
     ))

@@ -125,7 +125,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::CreateClass(_)
         | Action::ChangeClass(_)
         | Action::DeleteClass(_)
-        | Action::InitCluster { .. }
+        | Action::InitCluster { .. } | Action::RenameCluster { .. } | Action::RecordClusterName { .. }
         | Action::RaiseFeatureVersion { .. }
         | Action::Note(_)
         | Action::StartRebalance { .. }

@@ -71,10 +71,14 @@ async fn draft(view: &mut ReadView, key: &str, suffix: &str) -> Result<(CloneSta
         .remotes
         .iter()
         .flat_map(|(remote, _)| local.knowledge(&remote.spec.name, &[]).groups());
-    let group = only(all.filter(|one| is_called(one, key)).collect(), key)?;
+    let group = only(
+        all.filter(|one| is_called(one, key)).collect(),
+        key,
+        &local.clusters,
+    )?;
     let volumes = member_volumes(view, std::slice::from_ref(&group)).await?;
     let members = members(&group, &local.mirrors, &volumes);
-    let mut obstacles = differences(&group, &members, &local.mirrors, local.cluster);
+    let mut obstacles = differences(&group, &members, &local.mirrors, local.clusters.own);
     obstacles.retain(|one| !matches!(one, Difference::Left(_)));
     let refusal = |detail: String| {
         let remedy = "run the drill in the cluster with the standbys, once `storctl mirror groups` shows no difference";

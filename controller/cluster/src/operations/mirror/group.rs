@@ -3,9 +3,10 @@
 use futures_util::future::{BoxFuture, try_join_all};
 use stor_api::objects::{self, MirrorGroupSpec, MirrorSpec};
 use stor_backup::lineage;
+use stor_catalogue::Action;
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::mirror::{self, DeleteMirrorGroup, MirrorGroup, StandbyTemplate};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, cluster};
 use stor_decisions::mirror::groups::{differences, is_called, members};
 use stor_decisions::status;
 use uuid::Uuid;
@@ -26,23 +27,28 @@ pub fn group_summaries(view: &mut ReadView) -> BoxFuture<'_, Result<Vec<objects:
         if groups.is_empty() {
             return Ok(Vec::new());
         }
-        let cluster = cluster::cluster_id(view.rows()).await?.unwrap_or_default();
+        let clusters = Clusters::load(view.rows()).await?;
         let mirrors = mirror::with_volumes(view.rows()).await?;
         let volumes = member_volumes(view, &groups).await?;
         let summary = |group: &MirrorGroup| {
             let members = members(group, &mirrors, &volumes);
-            status::mirror_group(group, &members, &differences(group, &members, &mirrors, cluster))
+            let differences = differences(group, &members, &mirrors, clusters.own);
+            let mut summary = status::mirror_group(group, &members, &differences);
+            summary.primary_cluster_name = clusters
+                .name(group.primary)
+                .map(|_| clusters.label(group.primary));
+            summary
         };
         Ok(groups.iter().map(summary).collect())
     })
 }
 
 /// The only one of the groups that are called `key`.
-pub(super) fn only(mut groups: Vec<MirrorGroup>, key: &str) -> Result<MirrorGroup> {
+pub(super) fn only(mut groups: Vec<MirrorGroup>, key: &str, clusters: &Clusters) -> Result<MirrorGroup> {
     if groups.len() > 1 {
         let owners: Vec<_> = groups
             .iter()
-            .map(|one| format!("{} of cluster {}", one.membership.id, one.primary))
+            .map(|one| format!("{} of cluster {}", one.membership.id, clusters.label(one.primary)))
             .collect();
         return Err(conflict(
             format!("several groups are called {key}"),
@@ -118,18 +124,19 @@ pub fn create_group<'a>(
 
 async fn draft(ctx: &Context, spec: &MirrorGroupSpec) -> Result<(MirrorGroup, Vec<String>)> {
     let (key, mut view) = (&spec.name, ctx.read_view().await?);
-    let (remote, local) = (
+    let (remote, mut local) = (
         remote::require(&mut view, &spec.remote).await?,
         Local::load(&mut view).await?,
     );
     drop(view);
     let others = local.read_sites(ctx, &remote, false).await?;
+    local.clusters.learn(&others);
     let mut offered = local.knowledge(&spec.remote, &others).offered(key);
-    if offered.iter().any(|one| one.primary != local.cluster) {
-        offered.retain(|one| one.primary != local.cluster);
+    if offered.iter().any(|one| one.primary != local.clusters.own) {
+        offered.retain(|one| one.primary != local.clusters.own);
     }
-    let mut group = only(offered, key)?;
-    if group.primary == local.cluster && group.revision == 0 {
+    let mut group = only(offered, key, &local.clusters)?;
+    if group.primary == local.clusters.own && group.revision == 0 {
         return Err(conflict(
             format!("this cluster is the primary of group {key}"),
             "",
@@ -146,7 +153,7 @@ async fn draft(ctx: &Context, spec: &MirrorGroupSpec) -> Result<(MirrorGroup, Ve
 
     let volumes = member_volumes(&mut ctx.read_view().await?, std::slice::from_ref(&group)).await?;
     let mut missing = members(&group, &local.mirrors, &volumes);
-    missing.retain(|one| one.standby.is_none() && group.primary != local.cluster);
+    missing.retain(|one| one.standby.is_none() && group.primary != local.clusters.own);
     let check = Options {
         dry_run: true,
         force: false,
@@ -160,7 +167,8 @@ async fn draft(ctx: &Context, spec: &MirrorGroupSpec) -> Result<(MirrorGroup, Ve
     }
     let mut steps = vec![format!(
         "follow group {} of cluster {}",
-        group.membership.name, group.primary
+        group.membership.name,
+        local.clusters.label(group.primary)
     )];
     steps.extend(
         missing
@@ -177,7 +185,7 @@ pub fn delete_group<'a>(ctx: &'a Context, key: &'a str, options: Options) -> Run
             let view = attempt.view().await?;
             let mut groups = mirror::groups(view.rows()).await?;
             groups.retain(|one| is_called(one, key));
-            let group = only(groups, key)?;
+            let group = only(groups, key, &Clusters::load(view.rows()).await?)?;
             let action = Action::DeleteMirrorGroup(DeleteMirrorGroup {
                 id: group.id,
                 name: group.membership.name.clone(),

@@ -44,13 +44,13 @@ pub(super) fn named_groups(
         {
             let mut group = MirrorGroup {
                 remote: remote.clone(),
-                primary: local.cluster,
+                primary: local.clusters.own,
                 membership: own.clone(),
                 ..MirrorGroup::default()
             };
             // Another cluster may have taken the group over with further members.
             let mut same = knowledge.offered(key);
-            same.retain(|one| is_about(local.cluster, own, one));
+            same.retain(|one| is_about(local.clusters.own, own, one));
             group
                 .membership
                 .members

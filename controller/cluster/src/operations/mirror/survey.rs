@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use stor_backup::site::{Exchange, Membership, Site};
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::feature_version::SITES;
 use stor_catalogue::mirror::{self, Mirror, MirrorGroup};
 use stor_catalogue::remote::{self, Remote};
@@ -16,7 +18,7 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
-use crate::operations::{Result, remote_request};
+use crate::operations::{OperationError, Result, remote_request};
 
 /// How long a request waits for a remote that it can do without.
 pub(super) const LOOK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -24,7 +26,7 @@ pub(super) const LOOK_TIMEOUT: Duration = Duration::from_secs(4);
 /// What the catalogue says.
 #[derive(Debug)]
 pub(crate) struct Local {
-    pub(crate) cluster: Uuid,
+    pub(crate) clusters: Clusters,
     pub(crate) mirrors: Vec<(Mirror, Volume)>,
     pub(crate) recorded: Vec<MirrorGroup>,
     /// Each remote, with the group schedules that back up to it.
@@ -39,7 +41,7 @@ impl Local {
     pub(crate) fn load(view: &mut ReadView) -> Loading<'_, Self> {
         Box::pin(async move {
             let mut local = Self {
-                cluster: cluster::cluster_id(view.rows()).await?.unwrap_or_default(),
+                clusters: Clusters::load(view.rows()).await?,
                 mirrors: mirror::with_volumes(view.rows()).await?,
                 recorded: mirror::groups(view.rows()).await?,
                 remotes: Vec::new(),
@@ -99,7 +101,7 @@ impl Local {
     pub(crate) fn knowledge<'a>(&'a self, remote: &'a str, others: &'a [Site]) -> Knowledge<'a> {
         let own = self.remotes.iter().find(|(one, _)| one.spec.name == remote);
         Knowledge {
-            cluster: self.cluster,
+            cluster: self.clusters.own,
             remote,
             mirrors: &self.mirrors,
             recorded: &self.recorded,
@@ -112,7 +114,8 @@ impl Local {
     pub(crate) fn site(&self, remote: &str, others: &[Site]) -> Site {
         let knowledge = self.knowledge(remote, others);
         Site {
-            cluster: self.cluster,
+            cluster: self.clusters.own,
+            name: self.clusters.name(self.clusters.own).cloned(),
             groups: knowledge.published(&knowledge.groups()),
             standbys: successor::standbys(&self.mirrors, remote),
         }
@@ -134,6 +137,37 @@ impl Local {
         let sites = tokio::time::timeout(LOOK_TIMEOUT, exchange).await;
         let sites = sites.map_err(|_| remote_request::timed_out(&remote.spec, LOOK_TIMEOUT))??;
         Ok(sites.unwrap_or_default().others)
+    }
+}
+
+/// The ID of a successor, given its ID or name. Names are read from the remotes, because one may just have changed.
+pub(super) async fn find_successor(ctx: &Context, key: &str) -> Result<Uuid> {
+    if let Ok(id) = key.parse() {
+        return Ok(id);
+    }
+    let mut local = Local::load(&mut ctx.read_view().await?).await?;
+    let reads: Vec<_> = local
+        .remotes
+        .iter()
+        .map(|(remote, _)| local.read_sites(ctx, remote, false))
+        .collect();
+    for sites in join_all(reads).await.into_iter().flatten() {
+        local.clusters.learn(&sites);
+    }
+    let shown: String = key.chars().take(stor_api::name::MAX_NAME).collect();
+    match local.clusters.called(key).as_slice() {
+        [id] if *id == local.clusters.own => Err(OperationError::invalid(format!(
+            "{shown} is this cluster; name the one that takes over"
+        ))),
+        [id] => Ok(*id),
+        [] => Err(OperationError::invalid(format!(
+            "no cluster called {shown:?} is known; give the name or the cluster ID that `storctl status` prints there"
+        ))),
+        several => Err(super::conflict(
+            format!("several clusters are called {shown}"),
+            super::lines(several),
+            "give the ID that `storctl status` prints in the one that you mean",
+        )),
     }
 }
 

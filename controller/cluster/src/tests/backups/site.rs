@@ -235,7 +235,7 @@ impl Site {
             )
         });
         let setting = Setting {
-            cluster: self.cluster,
+            clusters: &stor_catalogue::cluster_name::Clusters::unnamed(self.cluster),
             has_sites: true,
             groups: &[],
         };

@@ -36,7 +36,7 @@ impl Draft<'_> {
                 let title = format!("cannot {} group {name}: {reason}", self.switch.word());
                 self.exceptions.push(conflict(title, "", remedy));
             };
-            for difference in differences(group, &members, &local.mirrors, local.cluster) {
+            for difference in differences(group, &members, &local.mirrors, local.clusters.own) {
                 match (self.switch, &difference) {
                     (Switch::Force, _) | (Switch::Promote, Difference::Left(_)) => {
                         self.warnings
@@ -59,7 +59,7 @@ impl Draft<'_> {
                 let is_mirrored = local.mirrors.iter().any(|(mirror, _)| mirror.volume == one.id);
                 match self.switch {
                     Switch::Promote
-                        if one.volume.is_some() && !is_mirrored && group.primary != local.cluster =>
+                        if one.volume.is_some() && !is_mirrored && group.primary != local.clusters.own =>
                     {
                         refuse(
                             format!("member {} is no longer mirrored", one.name),
@@ -148,22 +148,24 @@ impl Draft<'_> {
     }
 
     fn check_history(&mut self, mut entry: Entry, records: &[Record]) {
-        let (cluster, name) = (self.local.cluster, &entry.volume.name);
-        let own = entry.mirror.own_tip(cluster);
+        let (clusters, name) = (&self.local.clusters, &entry.volume.name);
+        let own = entry.mirror.own_tip(clusters.own);
         let (obstacle, remedy) = match self.switch {
-            Switch::Demote(_) => (newer_rival(&own, records), RIVAL_REMEDY),
-            Switch::Promote if entry.mirror.is_primary => (newer_rival(&own, records), RIVAL_REMEDY),
+            Switch::Demote(_) => (newer_rival(&own, records, clusters), RIVAL_REMEDY),
+            Switch::Promote if entry.mirror.is_primary => {
+                (newer_rival(&own, records, clusters), RIVAL_REMEDY)
+            }
             Switch::Promote => {
-                entry.mirror.findings = findings(&entry.mirror, Ok(records), cluster);
+                entry.mirror.findings = findings(&entry.mirror, Ok(records), clusters);
                 self.warnings
                     .add(name, entry.mirror.findings.promotion_risk.clone());
                 (
-                    final_backup(&entry.mirror, records, cluster).err(),
+                    final_backup(&entry.mirror, records, clusters).err(),
                     "run `storctl mirror demote` in the primary's cluster; if that site is lost, promote with --force",
                 )
             }
             Switch::Force => {
-                let found = newer_data(&entry.mirror, records, cluster);
+                let found = newer_data(&entry.mirror, records, clusters);
                 self.warnings.add(
                     name,
                     found.or_else(|| Some("the remote has no newer data".to_owned())),
@@ -171,7 +173,7 @@ impl Draft<'_> {
                 (None, "")
             }
             Switch::Rejoin if !entry.is_due || !entry.mirror.has_newest_data() => {
-                let has_conflict = findings(&entry.mirror, Ok(records), cluster).conflict.is_some();
+                let has_conflict = findings(&entry.mirror, Ok(records), clusters).conflict.is_some();
                 entry.argument.has_conflict = has_conflict && self.local.has_sites;
                 entry.is_due |= entry.argument.has_conflict;
                 (None, "")
@@ -246,7 +248,7 @@ impl Draft<'_> {
             obstacles.extend(
                 volumes
                     .chunks(set_size)
-                    .flat_map(|set| successor::obstacles(set, successor, sites)),
+                    .flat_map(|set| successor::obstacles(set, successor, sites, &self.local.clusters)),
             );
         }
         if self.options.force {

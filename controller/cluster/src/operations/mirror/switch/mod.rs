@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::select::{Sites, is_whole, named_groups, select};
-use super::survey::{LOOK_TIMEOUT, Local};
+use super::survey::{LOOK_TIMEOUT, Local, find_successor};
 use super::{Warnings, conflict, lines};
 use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::require_volume;
@@ -46,9 +46,7 @@ pub fn switch<'a>(
     Box::pin(async move {
         let switch = match (switch, &request.successor) {
             (_, None) => switch,
-            (Switch::Demote(_), Some(id)) => Switch::Demote(Some(id.trim().parse().map_err(|_| {
-                OperationError::invalid("the successor must be a cluster ID, as `storctl status` prints it")
-            })?)),
+            (Switch::Demote(_), Some(key)) => Switch::Demote(Some(find_successor(ctx, key.trim()).await?)),
             (_, Some(_)) => return Err(OperationError::invalid("only a demotion has a successor")),
         };
         'attempts: for _ in 0..MAX_ATTEMPTS {
@@ -199,7 +197,9 @@ impl<'a> Draft<'a> {
                 self.warnings.add(&format!("remote {name}"), [text.to_owned()]);
                 self.unread.insert(name.clone());
             }
-            self.sites.insert(name.clone(), read.unwrap_or_default());
+            let sites = read.unwrap_or_default();
+            self.local.clusters.learn(&sites);
+            self.sites.insert(name.clone(), sites);
         }
     }
 
@@ -216,7 +216,7 @@ impl<'a> Draft<'a> {
             let records = records.unwrap_or_default();
             let foreign = lineage::tips(&records)
                 .into_iter()
-                .find(|tip| tip.cluster_id != self.local.cluster);
+                .find(|tip| tip.cluster_id != self.local.clusters.own);
             let run = foreign.filter(|tip| {
                 tip.run
                     .as_ref()
