@@ -25,6 +25,7 @@ mod overload;
 mod power;
 mod programs;
 mod random;
+mod recovery;
 mod refusals;
 mod safeguards;
 mod setup;

@@ -6,7 +6,21 @@ use anyhow::{Context as _, ensure};
 
 use super::Cluster;
 
+/// Ends a command that hangs. The longest one transfers 2 GiB.
+const COMMAND_TIMEOUT: &str = "300s";
+
 impl Cluster {
+    /// A shell that runs `script` with the cluster's programs. Its home is the scratch directory.
+    pub fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("timeout");
+        command
+            .args([COMMAND_TIMEOUT, "sh", "-ec", script])
+            .current_dir(self.scratch());
+        let path = format!("{}/bin:/usr/bin:/bin:/usr/sbin:/sbin", self.scratch().display());
+        command.env_clear().env("PATH", path).env("HOME", self.scratch());
+        command
+    }
+
     /// Runs `storctl` against the cluster. Returns its exit status, standard output and standard error.
     pub fn storctl(&self, args: &[&str]) -> anyhow::Result<(i32, String, String)> {
         let output = Command::new(self.root.join("bin/storctl"))

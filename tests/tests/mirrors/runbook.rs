@@ -1,12 +1,14 @@
-//! The commands of `docs/admin/site-failover.md`, as written. The test does what the prose asks for.
+//! The commands of `docs/admin/site-failover.md` and of the lost site in `docs/admin/recovery.md`, as written. The tests
+//! do what the prose asks for.
 
 use std::fs;
 
 use anyhow::{Context as _, ensure};
 use stor_tests::volume::Volume;
 
-use super::site::{Pools, Site, with_two};
+use super::site::{Pools, SCHEDULE, Site, with_two};
 use crate::backups::fill;
+use crate::recovery::Scenario;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/admin/site-failover.md");
 const VOLUMES: [&str; 2] = ["db1", "log1"];
@@ -81,5 +83,32 @@ fn runbook_works_as_written() -> anyhow::Result<()> {
         check(a, content)?;
         a.wait_healthy()?;
         b.wait_healthy()
+    })
+}
+
+#[test]
+fn lost_site_is_recovered_as_written() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        a.ok("cluster rename berlin")?;
+        b.ok("cluster rename oslo")?;
+        for (name, seed) in VOLUMES.into_iter().zip(1..) {
+            a.ok(&format!("volume create {name} 8Mi"))?;
+            a.ok(&format!(
+                "volume set {name} --property app=shop,kubernetes/claim={name}"
+            ))?;
+            fill(Volume::of(a, name), 2, seed)?;
+        }
+        a.ok(&format!(
+            "{} --keep 8 -l app=shop --group",
+            SCHEDULE.replace(" dr ", " shop ")
+        ))?;
+        a.ok("schedule run shop")?;
+        b.ok("mirror create --group shop")?;
+        let content = [a.digest("db1")?, a.digest("log1")?];
+        a.crash(&a.daemons())?;
+        Scenario::open(b, "A lost site")?.finish()?;
+        b.check("db1", content[0])?;
+        b.check("log1", content[1])?;
+        a.recover()
     })
 }

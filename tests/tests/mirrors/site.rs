@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::ops::Deref;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use anyhow::{Context as _, ensure};
 use blake3::Hash;
@@ -17,8 +17,6 @@ use crate::backups::{MIB, check_replicas, digest, fill, wait_for_job};
 
 /// Creates the schedule `dr`, which is due only on a leap day.
 pub(super) const SCHEDULE: &str = "schedule create dr --cron '0 0 29 2 *' --remote offsite";
-/// Ends a command that hangs. The longest one transfers 2 GiB.
-const COMMAND_TIMEOUT: &str = "300s";
 
 /// The file system of a site's pools.
 #[derive(Clone, Copy, PartialEq)]
@@ -119,17 +117,6 @@ impl Site {
              --credentials-file credentials --passphrase-file passphrase"
         ))?;
         Ok(site)
-    }
-
-    /// A shell that runs `script` with the site's programs. Its home is the scratch directory.
-    pub(super) fn shell(&self, script: &str) -> Command {
-        let mut command = Command::new("timeout");
-        command
-            .args([COMMAND_TIMEOUT, "sh", "-ec", script])
-            .current_dir(self.scratch());
-        let path = format!("{}/bin:/usr/bin:/bin", self.scratch().display());
-        command.env_clear().env("PATH", path).env("HOME", self.scratch());
-        command
     }
 
     fn output(&self, line: &str) -> anyhow::Result<Output> {
