@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
     Check, ChecksumState, NodeDetails, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopyState,
@@ -14,6 +14,7 @@ use stor_api::objects::{
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
 
+use super::atlas::Copy;
 use super::disks::EXTRA_POOL;
 use super::io::EXPORTED;
 use super::model::{Block, Damage, Model};
@@ -60,9 +61,11 @@ impl World {
             self.insist(&format!("volume scrub {name} --wait"))?;
         }
         self.until(UNSETTLED, |world| {
-            Ok(world.removed_file().or_else(|| world.health_problem()))
+            match world.removed_file().or_else(|| world.health_problem()) {
+                None => world.check_files(),
+                pending => Ok(pending),
+            }
         })?;
-        self.check_files()?;
         self.delete_everything()?;
         if std::mem::take(&mut self.may_have_orphans) {
             self.insist("pool check --remove")?;
@@ -359,7 +362,7 @@ impl World {
     }
 
     /// Checks the promise of `HEALTH_OK` after a scrub: each replica that was asked for exists, and is good.
-    fn check_files(&self) -> anyhow::Result<()> {
+    fn check_files(&mut self) -> anyhow::Result<Pending> {
         for name in self.volume_names() {
             for (object, id) in self.family(&name) {
                 let (copies, content) = (self.copies(&object), self.model.get(&id));
@@ -371,12 +374,20 @@ impl World {
                 let owed = content.indices(Block::is_owed);
                 for copy in copies.iter().filter(|copy| copy.is_visible()) {
                     if let Some(index) = copy.bad_blocks(content, &owed).first() {
-                        bail!("{FALSE_HEALTH}: block {index} of {object} is bad in {copy:?}");
+                        // After a move, the snapshot replicas on the old node are deleted while the cluster is healthy.
+                        let is_listed = |one: &Copy| one.data == copy.data && one.is_current;
+                        ensure!(
+                            !copy.data.exists()
+                                && self.observe()?
+                                && !self.copies(&object).iter().any(is_listed),
+                            "{FALSE_HEALTH}: block {index} of {object} is bad in {copy:?}"
+                        );
+                        return Ok(Some(format!("{copy:?} was deleted during the check")));
                     }
                 }
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     fn delete_everything(&mut self) -> anyhow::Result<()> {
