@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::Time;
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Loading, query, statements, uuid};
+use crate::objects::scrub::RENUMBER_SCRUBS;
 use crate::objects::volume::{self, VolumeFilter, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
 pub use adoption::*;
@@ -147,7 +148,7 @@ impl Apply<'_> {
             self.warn("node-cordoned", &Object::new(Kind::Node, name), &message)
                 .await?;
         }
-        for statement in [HOLD_RETENTION, STOP_DRAINS, DISARM_SCRUBS] {
+        for statement in [HOLD_RETENTION, STOP_DRAINS, DISARM_SCRUBS, RENUMBER_SCRUBS] {
             self.run(statement, ()).await?;
         }
         match self.end_rebalance(false).await {

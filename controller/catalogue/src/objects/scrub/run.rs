@@ -9,7 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, SyncState};
 use super::{Scrub, ScrubPhase, StartScrub, format_extents};
 use crate::context::{Apply, ApplyResult};
 use crate::db::statements;
-use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES, VERDICTS};
+use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES, TIMELINE_SCRUBS, VERDICTS};
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::replica::view_rejected;
 use crate::objects::volume::{Intent, Volume};
@@ -26,6 +26,10 @@ statements! {
         mend = excluded.mend, prefer = excluded.prefer, rate = excluded.rate, cursor = 0, reports = 0, found = 0, chosen = 0, mended = 0, \
         accept = excluded.accept, last_copy = 0, repaired_snapshots = 0, unverified_snapshots = 0, \
         remaining = 0, unreadable = 0, inherited = excluded.inherited, begun = excluded.begun, ended = NULL";
+    /// Gives the runs of each timeline numbers of their own. An engine outlives a restore of the catalogue, and ignores
+    /// a run that it has already ended or advanced.
+    pub(crate) RENUMBER_SCRUBS = "UPDATE scrubs SET run = lowest FROM (SELECT generation * 1000000 AS lowest FROM cluster) \
+        WHERE phase = 'running' AND run < lowest";
     CHANGE_SCRUB = "UPDATE scrubs SET mend = ?, prefer = ?, rate = ?, accept = ?, scheduled = 0 WHERE volume = ?";
     /// Adds a scrub report. The parameters are the cursor, six extent counts (found, resolved without a
     /// majority, repaired, not repaired, only unreadable, with one good copy) and the volume.
@@ -106,6 +110,9 @@ impl Apply<'_> {
             accept,
         );
         self.run(BEGIN_SCRUB, values).await?;
+        if self.feature_version >= TIMELINE_SCRUBS {
+            self.run(RENUMBER_SCRUBS, ()).await?;
+        }
         let cause = if args.scheduled { " as scheduled" } else { "" };
         let message = format!("A scrub of volume {} started{cause}.", volume.name);
         let object = volume.object();
