@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use stor_api::objects::ChecksumState;
+use stor_api::objects::{ChecksumState, Volume};
 
 use super::answers::{new_volume, option};
 use super::faults::Kind;
@@ -45,6 +45,12 @@ fn settings(view: &View) -> String {
     format!("{:?} {names:?}", volumes.collect::<Vec<_>>())
 }
 
+/// A move may wait for a scrub with all its replicas in sync, and then removes one without a command.
+fn is_moving(volume: &Volume) -> bool {
+    let mut replaced = volume.replicas.iter().filter_map(|one| one.replaces);
+    replaced.any(|old| volume.replicas.iter().any(|one| one.id == old))
+}
+
 impl World {
     pub(super) fn command(&mut self, words: &[&str], interrupt: Option<Duration>) -> anyhow::Result<Outcome> {
         if let ["volume", "detach", name, options @ ..] = words
@@ -62,7 +68,13 @@ impl World {
             return Ok(Outcome::Refused);
         };
         let is_dry = words.contains(&"--dry-run");
-        let was_calm = !self.is_degraded && !self.is_busy && self.view.volumes.iter().all(is_at_rest);
+        let was_calm = !self.is_degraded
+            && !self.is_busy
+            && self
+                .view
+                .volumes
+                .iter()
+                .all(|one| is_at_rest(one) && !is_moving(&one.volume));
         let (before, source) = (settings(&self.view), self.source(words));
         let scrubs_before = words.get(2).and_then(|name| self.scrubs(name));
         let warnings = (!is_dry).then(|| self.heed_plan(&line)).transpose()?;
