@@ -57,7 +57,7 @@ async function protect(page) {
   await sees(page, "tr", /orders-db.*none/s);
 }
 
-/** Demotes, promotes and deletes `shop`. A standby with the same volume ID then takes over, as another cluster's would. */
+/** Demotes, drills, promotes and deletes `shop`. A standby with its volume ID then takes over, as another cluster's would. */
 async function mirror(page) {
   await page.goto("/ui/mirrors");
   await act(page, "Demote", { "Group or schedule": "offsite" });
@@ -65,7 +65,14 @@ async function mirror(page) {
   await follow(page, "Done");
   await sees(page, "tr", /shop\s*standby.*ago/s);
   await visit(page, "standby", ["/mirrors", "/volumes/shop", "/mirrors/shop"]);
-  await act(page, "Promote");
+  const group = page.locator("tr", { hasText: /offsite\s*berlin/ });
+  await page.goto("/ui/mirrors");
+  await act(page, "Drill", {}, group);
+  await sees(page, "main", /after the drill: shop-drill/);
+  await inspect(page, "drill");
+  shell("storctl wait volume shop-drill --for state=healthy && storctl volume delete shop-drill --yes");
+  await page.goto("/ui/mirrors");
+  await act(page, "Promote", {}, group);
   await sees(page, ".command", "kind: PersistentVolumeClaim");
   await page.goto("/ui/mirrors/shop");
   await sees(page, "h1", "shop primary");
@@ -127,7 +134,7 @@ async function populate(page) {
   await act(page, "Delete", { "To confirm": "k2" });
   await sees(page, "h1", "Nodes");
   shell(`for n in 1 2 3; do storctl node set s$n --property zone=z$n; done
-    storctl volume create orders-db 20Gi --class gold && storctl volume set orders-db --property app=orders,env=prod
+    storctl volume create orders-db 20Gi --class gold && storctl volume set orders-db --property app=orders,tier=db
     storctl volume create kc1.logs 10Gi --tenant kc1 --replicas 3 && storctl volume create scratch 1Gi --replicas 1`);
   await page.goto("/ui/volumes/scratch");
   await act(page, "Resize", { "New size": "2Gi" });

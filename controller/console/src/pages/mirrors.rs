@@ -53,19 +53,23 @@ fn role_changes(mirror: &Mirror) -> [&'static str; 2] {
     }
 }
 
+fn group_actions(group: &MirrorGroup, mirrors: &[Mirror]) -> Vec<&'static str> {
+    let members = mirrors
+        .iter()
+        .filter(|mirror| group.members.iter().any(|one| one.volume_id == mirror.volume_id));
+    let mut actions = vec!["mirror-drill"];
+    for id in members.flat_map(role_changes).chain(["mirror-group-delete"]) {
+        if !actions.contains(&id) {
+            actions.push(id);
+        }
+    }
+    actions
+}
+
 fn groups_card(session: &Session, groups: &[MirrorGroup], mirrors: &[Mirror]) -> Markup {
     let row = |group: &MirrorGroup| {
         let names: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
         let parameters = [("group", group.name.as_str())];
-        let members = mirrors
-            .iter()
-            .filter(|mirror| mirror.group.as_ref() == Some(&group.name));
-        let mut actions = vec!["mirror-drill"];
-        for id in members.flat_map(role_changes).chain(["mirror-group-delete"]) {
-            if !actions.contains(&id) {
-                actions.push(id);
-            }
-        }
         [
             text(&group.name),
             text(
@@ -77,7 +81,7 @@ fn groups_card(session: &Session, groups: &[MirrorGroup], mirrors: &[Mirror]) ->
             backups::remote_link(&group.remote),
             text(names.join(", ")),
             text(group.differences.join("; ")),
-            html! { @for id in actions { (button(session, id, &parameters)) } },
+            html! { @for id in group_actions(group, mirrors) { (button(session, id, &parameters)) } },
         ]
     };
     let columns = ["Name", "Primary", "Remote", "Members", "Differences", ""];
@@ -179,4 +183,38 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         (manifests(std::slice::from_ref(&mirror)))
         (events)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use stor_api::objects::MirrorGroupMember;
+
+    use super::*;
+
+    /// Just after a demotion, a mirror does not name its schedule yet.
+    #[test]
+    fn a_group_offers_the_actions_of_its_members() {
+        let mirror = |id: &str, state| {
+            let mut mirror = Mirror::default();
+            (mirror.volume_id, mirror.state) = (id.to_owned(), state);
+            mirror
+        };
+        let mirrors = [
+            mirror("1", MirrorState::Standby),
+            mirror("2", MirrorState::Primary),
+        ];
+        let mut member = MirrorGroupMember::default();
+        member.volume_id = "1".to_owned();
+        let mut group = MirrorGroup::default();
+        group.members = vec![member];
+        assert_eq!(
+            group_actions(&group, &mirrors),
+            [
+                "mirror-drill",
+                "mirror-promote",
+                "mirror-force",
+                "mirror-group-delete"
+            ]
+        );
+    }
 }
