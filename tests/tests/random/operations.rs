@@ -237,6 +237,7 @@ pub(super) const REACTIONS: &[(&str, &[&str])] = &[
     ("lose", &["schedule run"]),
     ("volume scrub VOLUME --wait -|", &["volume set VOLUME --replicas 1", "replica remove", "replica remove", "node ok-to-stop"]),
     ("backup verify", &["backup delete", "backup create"]),
+    ("volume set DETACHED --property stor/keep-deleted=1d; volume delete VOLUME -|", &["volume undelete"]),
 ];
 
 /// The commands that no operation has, each with the reason. One word stands for all commands that start with it.

@@ -306,7 +306,8 @@ fn lower_minimum_remedy(row: &volume::Volume, volume: &Volume) -> Option<String>
     };
     let (left, needed) = (count(ReplicaState::InSync), row.row.effective_min_in_sync());
     ((1..needed).contains(&left) && count(ReplicaState::Offline) > 0).then(|| {
-        format!("writes wait for {needed} replicas; to continue with fewer: storctl volume set {} --min-in-sync {left}", row.name)
+        let command = format!("storctl volume set {} --min-in-sync {left}", row.name);
+        format!("writes wait for {needed} replicas; to continue with fewer: {command}")
     })
 }
 
