@@ -187,7 +187,7 @@ impl csi::node_server::Node for Node {
         self.remounts().remove(volume);
         // Other mounts of the device stay. An unstage can arrive after the next publish, whose task would otherwise
         // write to the node's own disk.
-        self.unmounts.unmount(volume, &staging, until).await?;
+        self.unmounts.unstage(volume, &staging, until).await?;
         tracing::info!(volume, staging = %staging.display(), "unstaged");
         Ok(Response::new(csi::NodeUnstageVolumeResponse {}))
     }

@@ -35,6 +35,13 @@ enum Progress {
     Finished(Result<(), Errno>),
 }
 
+/// When an unmount flushes the file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Flush {
+    Always,
+    IfLastMount,
+}
+
 /// An unmount in progress.
 #[derive(Clone, Debug)]
 struct Unmount {
@@ -123,6 +130,22 @@ impl Unmounts {
     /// not serve I/O for the whole timeout, the mount is detached anyway. Unflushed data is then written if
     /// the volume recovers, and is lost if its device is removed first.
     pub(super) async fn unmount(&self, volume: &str, path: &Path, until: Instant) -> Result<(), Status> {
+        self.remove_mounts(volume, path, Flush::IfLastMount, until).await
+    }
+
+    /// Like [`Self::unmount`], but also flushes a file system that stays mounted elsewhere. A detach follows an
+    /// unstage, and fences the node if a forgotten mount keeps the device busy.
+    pub(super) async fn unstage(&self, volume: &str, path: &Path, until: Instant) -> Result<(), Status> {
+        self.remove_mounts(volume, path, Flush::Always, until).await
+    }
+
+    async fn remove_mounts(
+        &self,
+        volume: &str,
+        path: &Path,
+        flush: Flush,
+        until: Instant,
+    ) -> Result<(), Status> {
         let failed = |error: &dyn std::fmt::Display| {
             Status::unavailable(format!("cannot unmount {}: {error}", path.display()))
         };
@@ -142,7 +165,7 @@ impl Unmounts {
             let Unmount {
                 mut progress,
                 owner_flag,
-            } = self.begin(volume, path);
+            } = self.begin(volume, path, flush);
             let changed = progress.wait_for(|progress| !matches!(progress, Progress::Flushing));
             let changed = tokio::time::timeout_at(until, changed).await;
             match changed.map(|progress| progress.map(|progress| *progress)) {
@@ -181,14 +204,18 @@ impl Unmounts {
     }
 
     /// Returns the unmount in progress at a path, or starts one.
-    fn begin(&self, volume: &str, path: &Path) -> Unmount {
+    fn begin(&self, volume: &str, path: &Path, flush: Flush) -> Unmount {
         let mut in_progress = lock(&self.in_progress);
         let begin = || {
             let (sender, progress) = watch::channel(Progress::Flushing);
             let owner_flag = OwnerFlag::default();
             let (unmounts, volume) = (self.clone(), volume.to_owned());
             let (path, task_flag) = (path.to_owned(), owner_flag.clone());
-            tokio::spawn(async move { unmounts.run_unmount(&volume, path, task_flag, sender).await });
+            tokio::spawn(async move {
+                unmounts
+                    .run_unmount(&volume, path, flush, task_flag, sender)
+                    .await;
+            });
             Unmount { progress, owner_flag }
         };
         in_progress.entry(path.to_owned()).or_insert_with(begin).clone()
@@ -200,6 +227,7 @@ impl Unmounts {
         &self,
         volume: &str,
         path: PathBuf,
+        flush: Flush,
         owner_flag: OwnerFlag,
         sender: watch::Sender<Progress>,
     ) {
@@ -215,7 +243,7 @@ impl Unmounts {
         let unmounted = async {
             self.revoke_lease(&path).await;
             let unmount = move || {
-                flush_if_last_mount(&path);
+                flush_file_system(&path, flush);
                 if owner_flag.claim() {
                     rustix::mount::unmount(&path, flags)
                 } else {
@@ -300,12 +328,12 @@ fn completed_requests((major, minor): (u32, u32)) -> Option<u64> {
     Some(COMPLETION_FIELDS.iter().filter_map(|at| counted.get(*at)).sum())
 }
 
-/// Flushes a file system before its last mount is removed. If this process crashes during the flush, the next
-/// one still finds the mount and waits for the remaining data.
-fn flush_if_last_mount(path: &Path) {
+/// Flushes a file system before its mount is removed. If this process crashes during the flush, the next one
+/// still finds the mount and waits for the remaining data.
+fn flush_file_system(path: &Path, flush: Flush) {
     let written = at(path).and_then(|mount| {
         let Some(mount) = mount else { return Ok(()) };
-        if !elsewhere(mount.device, &[path])?.is_empty() {
+        if flush == Flush::IfLastMount && !elsewhere(mount.device, &[path])?.is_empty() {
             return Ok(());
         }
         Ok(rustix::fs::syncfs(std::fs::File::open(path)?)?)

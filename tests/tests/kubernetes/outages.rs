@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use rustix::mount::{UnmountFlags, unmount};
 use stor_api::client::Filter;
 use stor_api::objects::NodeState;
 use stor_proto::csi;
@@ -50,23 +51,22 @@ fn node_reboot(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     claim.delete()
 }
 
-/// The kubelet restarts with a different directory and is unaware of the mounts in the old one.
+/// The kubelet restarts with a different directory and is unaware of the mounts in the old one. They keep the
+/// volume in use until the node is fenced, so the unstage must have flushed their data.
 fn kubelet_dir_changes(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let claim = kubernetes.claim("pvc-moved", SIZE, Access::files("ext4"))?;
-    let pod = claim.pod(0, "app")?;
-    let text = vec![7; 8 << 20];
-    fs::write(pod.path.join("unsynced"), &text)?;
-
-    let new_dir = kubernetes.dir().join("new-kubelet");
-    fs::create_dir_all(new_dir.join("staging"))?;
-    let (staging, path) = (new_dir.join("staging").display().to_string(), new_dir.join("app"));
+    claim.attach(0, false)?;
+    let pod = claim.pending_pod(0, "app")?;
+    let old_dir = kubernetes.dir().join("old-kubelet");
+    let [staging, target] = ["staging", "app"].map(|name| old_dir.join(name).display().to_string());
+    fs::create_dir_all(&staging)?;
     let stage = csi::NodeStageVolumeRequest {
         staging_target_path: staging.clone(),
         ..pod.stage_request()
     };
     let publish = csi::NodePublishVolumeRequest {
         staging_target_path: staging.clone(),
-        target_path: path.display().to_string(),
+        target_path: target.clone(),
         ..pod.publish_request()
     };
     let kubelet = kubernetes.kubelet(0)?;
@@ -76,35 +76,22 @@ fn kubelet_dir_changes(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     kubernetes.call_with_retry("publishing", async || {
         kubelet.clone().node_publish_volume(publish.clone()).await
     })?;
-    ensure!(fs::read(path.join("unsynced"))? == text);
-    let unpublish = csi::NodeUnpublishVolumeRequest {
-        volume_id: claim.id().to_owned(),
-        target_path: publish.target_path,
-    };
-    kubernetes.call_with_retry("unpublishing", async || {
-        kubelet.clone().node_unpublish_volume(unpublish.clone()).await
-    })?;
-    let unstage = csi::NodeUnstageVolumeRequest {
-        volume_id: claim.id().to_owned(),
-        staging_target_path: staging.clone(),
-    };
-    kubernetes.call_with_retry("unstaging", async || {
-        kubelet.clone().node_unstage_volume(unstage.clone()).await
-    })?;
-    for mount_point in [
-        staging,
-        pod.path.display().to_string(),
-        pod.stage_request().staging_target_path,
-    ] {
-        ensure!(
-            !is_mounted(&mount_point)?,
-            "{mount_point} is still mounted and keeps the volume in use"
-        );
-    }
-    claim.detach(0)?;
+    let text = vec![7; 8 << 20];
+    fs::write(old_dir.join("app/unsynced"), &text)?;
 
     let pod = claim.pod(0, "app")?;
     ensure!(fs::read(pod.path.join("unsynced"))? == text);
+    pod.stop()?;
+    ensure!(is_mounted(&target)?, "the old pod has lost its volume");
+    for path in [target, staging] {
+        unmount(path, UnmountFlags::empty())?;
+    }
+
+    let pod = claim.pod(0, "app")?;
+    ensure!(
+        fs::read(pod.path.join("unsynced"))? == text,
+        "the fence has lost data"
+    );
     pod.stop()?;
     claim.delete()
 }
