@@ -64,12 +64,13 @@ fn peer(cluster: &Cluster, controller: &str) -> anyhow::Result<String> {
 /// Restores the first controller from the backup, with its previous directory and addresses. The other
 /// controllers join it as new members.
 pub(crate) fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
-    for name in CONTROLLERS {
+    for name in cluster.controllers() {
         fs::rename(
             cluster.dir().join(name),
             cluster.dir().join(format!("{name}.lost")),
         )?;
     }
+    let last = cluster.controllers().last().context("no controller")?;
     let (first, api) = (peer(cluster, "c1")?, cluster.port("c1")?);
     let stdout = cluster.storctl_ok(&[
         "controller",
@@ -86,7 +87,7 @@ pub(crate) fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
         "--authority",
         cluster
             .dir()
-            .join("c2.lost/authority.pem")
+            .join(format!("{last}.lost/authority.pem"))
             .to_str()
             .context("path")?,
         "--yes",
@@ -95,7 +96,7 @@ pub(crate) fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
     ])?;
     println!("{stdout}");
     cluster.start_again(&["c1"])?;
-    for name in ["c2", "c3"] {
+    for &name in &cluster.controllers()[1..] {
         let output = Command::new(cluster.program("stor-controller"))
             .args(["join", "--name", name, "--seed", &format!("https://{first}")])
             .arg("--join-token-file")
@@ -378,36 +379,40 @@ fn devices_in_use_see_no_error_at_an_adoption() -> anyhow::Result<()> {
             skip::skipped("the adoption of a device in use", &missing);
             return Ok(());
         }
-        let busy = Volume::create(cluster, "adopted-busy", SIZE, &["s1", "s2"])?;
-        let waiting = Volume::create(cluster, "adopted-waiting", SIZE, &["s1", "s3"])?;
-        let backup = cluster.scratch().join("catalogue.backup");
-        cluster.storctl_line(&format!("controller backup {}", backup.display()))?;
-        let mut users = Vec::new();
-        for volume in [waiting, busy] {
-            let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
-            let writer = Writer::start(&medium, OnLoss::Fail)?;
-            writer.wait_for(100)?;
-            users.push((volume, medium, writer));
-        }
-        // Nobody can remove the replica on s3, so the writes of its volume wait.
-        cluster.kill(&["c1", "c2", "c3", "s3"])?;
-        restore(cluster, &backup)?;
-        for node in ["s1", "s2", CLIENT] {
-            cluster.wait_node(node, NodeState::Online)?;
-        }
-        for (volume, _, writer) in &users {
-            let line = format!("volume adopt {} --force --yes", volume.name);
-            wait::until(wait::LONG, "the engine is reported", || {
-                let plan = cluster.storctl_line(&format!("{line} --dry-run"));
-                Ok(plan.is_ok_and(|plan| plan.contains("keep the volume attached")))
-            })?;
-            cluster.storctl_line(&line)?;
-            volume.wait_attached(CLIENT)?;
-            writer.wait_for(100).context(volume.name.to_owned())?;
-        }
-        cluster.start_again(&["s3"])?;
-        users.into_iter().try_for_each(|(volume, medium, writer)| {
-            volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
-        })
+        check_adoption_in_use(cluster, "fuse")
     })
+}
+
+pub(crate) fn check_adoption_in_use(cluster: &Cluster, transport: &str) -> anyhow::Result<()> {
+    let busy = Volume::create(cluster, "adopted-busy", SIZE, &["s1", "s2"])?;
+    let waiting = Volume::create(cluster, "adopted-waiting", SIZE, &["s1", "s3"])?;
+    let backup = cluster.scratch().join("catalogue.backup");
+    cluster.storctl_line(&format!("controller backup {}", backup.display()))?;
+    let mut users = Vec::new();
+    for volume in [waiting, busy] {
+        let medium = volume.medium(&volume.attach(CLIENT, transport, false)?)?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(100)?;
+        users.push((volume, medium, writer));
+    }
+    // Nobody can remove the replica on s3, so the writes of its volume wait.
+    cluster.kill(&[cluster.controllers(), &["s3"]].concat())?;
+    restore(cluster, &backup)?;
+    for node in ["s1", "s2", CLIENT] {
+        cluster.wait_node(node, NodeState::Online)?;
+    }
+    for (volume, _, writer) in &users {
+        let line = format!("volume adopt {} --force --yes", volume.name);
+        wait::until(wait::LONG, "the engine is reported", || {
+            let plan = cluster.storctl_line(&format!("{line} --dry-run"));
+            Ok(plan.is_ok_and(|plan| plan.contains("keep the volume attached")))
+        })?;
+        cluster.storctl_line(&line)?;
+        volume.wait_attached(CLIENT)?;
+        writer.wait_for(100).context(volume.name.to_owned())?;
+    }
+    cluster.start_again(&["s3"])?;
+    users
+        .into_iter()
+        .try_for_each(|(volume, medium, writer)| volume.verify_and_detach(CLIENT, &medium, writer.stop()?))
 }

@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::device::{self, Driver, run};
 use super::{device_io, filesystems, growth};
+use crate::catalogue::restored::check_adoption_in_use;
 
 const VM_MEMORY_MIB: u32 = 1536;
 
@@ -346,4 +347,10 @@ fn nbd_device_handles_errors_zeroing_read_only_and_resize_crashes() -> anyhow::R
             growth::check_resize_survives_crashes(cluster)
         },
     )
+}
+
+#[test]
+fn devices_in_use_see_no_error_at_an_adoption() -> anyhow::Result<()> {
+    let test = "nbd::devices_in_use_see_no_error_at_an_adoption";
+    Driver::Nbd.with(test, |cluster| check_adoption_in_use(cluster, "nbd"))
 }

@@ -13,6 +13,7 @@ use stor_tests::wait;
 
 use super::device::{self, Driver};
 use super::{device_io, filesystems};
+use crate::catalogue::restored::check_adoption_in_use;
 
 /// An agent that is killed while it removes a device leaves the device in the stopped state.
 #[test]
@@ -117,4 +118,10 @@ fn default_device_grows_while_attached() -> anyhow::Result<()> {
         })?;
         volume.detach(CLIENT)
     })
+}
+
+#[test]
+fn devices_in_use_see_no_error_at_an_adoption() -> anyhow::Result<()> {
+    let test = "ublk::devices_in_use_see_no_error_at_an_adoption";
+    Driver::Ublk.with(test, |cluster| check_adoption_in_use(cluster, "ublk"))
 }
