@@ -91,6 +91,8 @@ pub const CHECKSUM_LOG: u32 = 24;
 pub const CLUSTER_NAMES: u32 = 25;
 /// After a restore of the catalogue, a scrub does not get the number of a forgotten one.
 pub const TIMELINE_SCRUBS: u32 = 25;
+/// When a volume is unlocked, its nodes are asked for the snapshot replicas that the catalogue may have missed.
+pub const TIMELINE_SNAPSHOTS: u32 = 25;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

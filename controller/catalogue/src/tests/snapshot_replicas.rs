@@ -368,7 +368,7 @@ async fn abandoning_the_last_snapshot_replica_needs_force_and_is_reported() {
 }
 
 #[tokio::test]
-async fn catalogue_restore_does_not_complete_an_unfinished_snapshot_rebuild() {
+async fn snapshot_rebuild_may_have_ended_after_the_catalogue_backup() {
     let mut c = attached().await;
     remove(&mut c, 1, 0, EjectReason::Unreachable).await;
     create_snapshot(&mut c, &[0], 1).await;
@@ -386,4 +386,25 @@ async fn catalogue_restore_does_not_complete_an_unfinished_snapshot_rebuild() {
     let kept = load_snapshot(&mut c).await;
     assert_eq!(kept.phase, SnapshotPhase::Ready);
     assert_eq!(kept.replicas[&ReplicaId(1)].phase, SnapshotReplicaPhase::Creating);
+
+    let volumes = vec![(kept.volume, view(2))];
+    assert_eq!(
+        c.run(Action::MarkVerified { volumes }).await,
+        Ok(Outcome::Changed)
+    );
+    let missing = |node: &str, replica| {
+        Action::SnapshotReplicasObserved(SnapshotReplicasObserved {
+            node: node.to_owned(),
+            deleted: Vec::new(),
+            created: Vec::new(),
+            lost: vec![(snap(), ReplicaId(replica))],
+        })
+    };
+    assert_eq!(c.run(missing("s1", 0)).await, Ok(Outcome::Changed));
+    let kept = load_snapshot(&mut c).await;
+    assert_eq!(kept.phase, SnapshotPhase::Ready);
+    assert_eq!(kept.replicas[&ReplicaId(1)].phase, SnapshotReplicaPhase::Ready);
+    // The rebuild had not ended after all.
+    assert_eq!(c.run(missing("s2", 1)).await, Ok(Outcome::Changed));
+    assert_eq!(load_snapshot(&mut c).await.phase, SnapshotPhase::Failed);
 }

@@ -146,6 +146,12 @@ async fn actions(
             .cloned()
             .collect::<Vec<_>>(),
     );
+    // A stale row may not know the other snapshot replicas, and the loss of the last known one fails the snapshot.
+    let affected = ids(missing.iter().map(|one| one.volume).collect::<BTreeSet<_>>());
+    let affected = volume::volumes(view.rows(), &affected).await?;
+    let stale = affected.iter().filter(|volume| volume.maybe_stale);
+    let stale: BTreeSet<_> = stale.map(|volume| volume.row.volume).collect();
+    missing.retain(|one| !stale.contains(&one.volume));
     actions.extend(snapshots::lost(&missing, &observed, leader_uptime));
     let snapshotting = snapshots::pending_volumes(&pending_snapshots);
     // Growth would fail the snapshot that precedes a restore.

@@ -211,7 +211,11 @@ impl Apply<'_> {
     }
 
     async fn set_maybe_stale(&mut self, id: VolumeId, maybe_stale: bool) -> ApplyResult<()> {
-        self.run(SET_MAYBE_STALE, (maybe_stale, self.index, id)).await
+        self.run(SET_MAYBE_STALE, (maybe_stale, self.index, id)).await?;
+        if maybe_stale {
+            return Ok(());
+        }
+        Box::pin(self.presume_snapshot_replicas(id)).await
     }
 
     /// Marks every node's desired state as changed, because it depends on whether any volume may be stale.

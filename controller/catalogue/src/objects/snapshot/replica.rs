@@ -2,12 +2,13 @@
 //! one, removed where the volume has no replica, and recorded as lost when its node or pool is forcibly
 //! deleted.
 
-use stor_replication::ids::{ReplicaId, SnapshotId};
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 
 use super::{Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count};
 use crate::db::statements;
-use crate::feature_version::{DATA_GUARDS, VERDICTS};
+use crate::feature_version::{DATA_GUARDS, TIMELINE_SNAPSHOTS, VERDICTS};
+use crate::objects::replica::ReplicaPhase;
 use crate::objects::snapshot;
 use crate::objects::volume::{Volume, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
@@ -54,6 +55,41 @@ impl Apply<'_> {
         for snapshot in snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await? {
             if snapshot.phase == SnapshotPhase::Creating && !snapshot.replicas.contains_key(&replica) {
                 self.insert_snapshot_replica(snapshot.id, volume, replica).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records each ready snapshot as complete beside every replica of a volume whose row was stale. Rebuilds may
+    /// have ended since the backup, and their sources may be deleted. A node that lacks the snapshot replica reports
+    /// it as missing, and then rebuilds it. No other one is deleted before the node reports it as present (S7).
+    pub(crate) async fn presume_snapshot_replicas(&mut self, id: VolumeId) -> ApplyResult<()> {
+        if self.feature_version < TIMELINE_SNAPSHOTS {
+            return Ok(());
+        }
+        let volume = self.require_volume(id).await?;
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
+        for snapshot in all
+            .iter()
+            .filter(|one| one.phase == SnapshotPhase::Ready && one.clone.is_none())
+        {
+            for (replica, member) in &volume.row.replicas {
+                let location = volume.locations.get(replica);
+                let Some(location) = location.filter(|one| one.phase == ReplicaPhase::Ready) else {
+                    continue;
+                };
+                let is_here = |copy: &SnapshotReplica| copy.is_at(&member.node, &location.pool);
+                match snapshot.replicas.get(replica) {
+                    Some(copy) if is_here(copy) && copy.phase == SnapshotReplicaPhase::Creating => {}
+                    None if !snapshot.replicas.values().any(is_here) => {
+                        self.insert_snapshot_replica(snapshot.id, &volume, *replica)
+                            .await?;
+                    }
+                    Some(_) | None => continue,
+                }
+                self.set_snapshot_replica_phase(snapshot.id, *replica, SnapshotReplicaPhase::Ready)
+                    .await?;
+                self.run(MARK_COPY, (snapshot.id, *replica)).await?;
             }
         }
         Ok(())
