@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::node::{self, EvacuationMode, Node};
+use stor_catalogue::snapshot::Snapshot;
 use stor_catalogue::volume::{self, VolumeFilter, unfinished};
 use stor_catalogue::{Action, ca, cluster, pool, replica, snapshot};
 use stor_decisions::observed::Observations;
@@ -137,21 +138,7 @@ async fn actions(
         let next = scans::snapshot_replicas(&mut view, &rebuilt).await?.into_iter();
         actions.extend(next.filter(|action| matches!(action, Action::RebuildSnapshotReplica(_))));
     }
-    let missing = snapshot::SnapshotFilter::Listed(&observed.missing_snapshot_replicas());
-    let mut missing = snapshot::snapshots(view.rows(), missing).await?;
-    missing.extend(
-        pending_snapshots
-            .iter()
-            .filter(|one| !missing.contains(one))
-            .cloned()
-            .collect::<Vec<_>>(),
-    );
-    // A stale row may not know the other snapshot replicas, and the loss of the last known one fails the snapshot.
-    let affected = ids(missing.iter().map(|one| one.volume).collect::<BTreeSet<_>>());
-    let affected = volume::volumes(view.rows(), &affected).await?;
-    let stale = affected.iter().filter(|volume| volume.maybe_stale);
-    let stale: BTreeSet<_> = stale.map(|volume| volume.row.volume).collect();
-    missing.retain(|one| !stale.contains(&one.volume));
+    let missing = possibly_lost(&mut view, &pending_snapshots).await?;
     actions.extend(snapshots::lost(&missing, &observed, leader_uptime));
     let snapshotting = snapshots::pending_volumes(&pending_snapshots);
     // Growth would fail the snapshot that precedes a restore.
@@ -192,12 +179,26 @@ async fn actions(
     Ok(actions)
 }
 
+/// Returns the snapshots that may have lost a replica: the pending ones, and those that a node reports as missing.
+async fn possibly_lost(view: &mut ReadView, pending: &[Snapshot]) -> Result<Vec<Snapshot>, ClusterError> {
+    let missing = view.observations.missing_snapshot_replicas();
+    let mut all = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Listed(&missing)).await?;
+    all.extend(pending.iter().filter(|one| !missing.contains(&one.id)).cloned());
+    if !all.is_empty() {
+        // A stale row may not know the other snapshot replicas, and the loss of the last known one fails the snapshot.
+        let stale = volume::volumes_matching(view.rows(), VolumeFilter::MaybeStale).await?;
+        let stale: BTreeSet<_> = stale.iter().map(|volume| volume.row.volume).collect();
+        all.retain(|one| !stale.contains(&one.volume));
+    }
+    Ok(all)
+}
+
 /// Returns the commands for the deletions that wait for a node that was declared lost.
 async fn abandoned_deletions(
     view: &mut ReadView,
     nodes: &[Node],
     moving: &[replica::PendingReplica],
-    pending_snapshots: &[snapshot::Snapshot],
+    pending_snapshots: &[Snapshot],
 ) -> Result<Vec<Action>, ClusterError> {
     let is_lost =
         |node: &&Node| node.evacuation == Some(EvacuationMode::Lost) && !view.observations.online(&node.name);

@@ -149,7 +149,7 @@ impl Apply<'_> {
         {
             self.remove_target(target).await?;
         }
-        self.set_maybe_stale(adoption.volume, false).await?;
+        self.unlock_volume(adoption.volume).await?;
         self.touch_all().await?;
         let message = format!(
             "Volume {} was adopted from its replicas at view {}.",

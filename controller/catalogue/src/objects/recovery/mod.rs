@@ -174,7 +174,7 @@ impl Apply<'_> {
             if self.dry_run {
                 continue;
             }
-            self.set_maybe_stale(*id, true).await?;
+            self.run(SET_MAYBE_STALE, (true, self.index, *id)).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is locked: a node reported view {view}, but the catalogue has view {}.",
@@ -198,7 +198,7 @@ impl Apply<'_> {
             if self.dry_run {
                 continue;
             }
-            self.set_maybe_stale(*id, false).await?;
+            self.unlock_volume(*id).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
@@ -210,11 +210,8 @@ impl Apply<'_> {
         self.verification_changed(changed).await
     }
 
-    async fn set_maybe_stale(&mut self, id: VolumeId, maybe_stale: bool) -> ApplyResult<()> {
-        self.run(SET_MAYBE_STALE, (maybe_stale, self.index, id)).await?;
-        if maybe_stale {
-            return Ok(());
-        }
+    async fn unlock_volume(&mut self, id: VolumeId) -> ApplyResult<()> {
+        self.run(SET_MAYBE_STALE, (false, self.index, id)).await?;
         Box::pin(self.presume_snapshot_replicas(id)).await
     }
 

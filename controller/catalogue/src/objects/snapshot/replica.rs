@@ -67,12 +67,13 @@ impl Apply<'_> {
         if self.feature_version < TIMELINE_SNAPSHOTS {
             return Ok(());
         }
+        let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
+        all.retain(|one| one.phase == SnapshotPhase::Ready && one.clone.is_none());
+        if all.is_empty() {
+            return Ok(());
+        }
         let volume = self.require_volume(id).await?;
-        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
-        for snapshot in all
-            .iter()
-            .filter(|one| one.phase == SnapshotPhase::Ready && one.clone.is_none())
-        {
+        for snapshot in all {
             for (replica, member) in &volume.row.replicas {
                 let location = volume.locations.get(replica);
                 let Some(location) = location.filter(|one| one.phase == ReplicaPhase::Ready) else {
