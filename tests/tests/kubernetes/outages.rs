@@ -81,7 +81,9 @@ fn kubelet_dir_changes(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
 
     let pod = claim.pod(0, "app")?;
     ensure!(fs::read(pod.path.join("unsynced"))? == text);
+    let new_staging = pod.stage_request().staging_target_path;
     pod.stop()?;
+    ensure!(!is_mounted(&new_staging)?, "the unstage has left its own mount");
     ensure!(is_mounted(&target)?, "the old pod has lost its volume");
     for path in [target, staging] {
         unmount(path, UnmountFlags::empty())?;
