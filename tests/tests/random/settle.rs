@@ -8,8 +8,8 @@ use std::{fs, thread};
 use anyhow::ensure;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    Check, ChecksumState, NodeDetails, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopyState,
-    SnapshotState,
+    Check, ChecksumState, NodeDetails, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopy,
+    SnapshotCopyState, SnapshotState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
 use stor_tests::wait;
@@ -77,6 +77,21 @@ impl World {
         self.with_lost_sector.clear();
         self.has_lost_storage = false;
         self.check_processes()
+    }
+
+    /// Waits until the replicas are at rest, and the snapshots have left the nodes that their volumes have left.
+    pub(super) fn rest(&mut self) -> anyhow::Result<()> {
+        self.until(UNSETTLED, |world| {
+            if !world.observe()? {
+                return Ok(Some("the controller does not answer".to_owned()));
+            }
+            let mut snapshots = world.view.snapshots.iter();
+            let behind = snapshots.find(|one| {
+                let is_beside = |copy: &SnapshotCopy| world.view.replica_beside(one, copy).is_some();
+                !one.copies.iter().all(is_beside)
+            });
+            Ok(world.passing_state().or(behind.map(|one| format!("{one:?}"))))
+        })
     }
 
     /// Waits until nothing is pending, and meanwhile does what `status` advises.

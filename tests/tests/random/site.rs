@@ -13,7 +13,9 @@ use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use stor_api::client::{Client, Error};
-use stor_api::objects::{Backup, ReplicaState, Snapshot, SnapshotState, VolumeDetails, VolumeState};
+use stor_api::objects::{
+    Backup, ReplicaState, Snapshot, SnapshotCopy, SnapshotState, VolumeDetails, VolumeState,
+};
 use stor_encryption::{Cipher, DataKey, Passphrase};
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL, STORAGE, Setup};
 use stor_tests::wait;
@@ -91,6 +93,13 @@ impl View {
     pub(super) fn backup(&self, name: &str) -> Option<&Backup> {
         let (volume, name) = name.split_once('@')?;
         self.backups_of(volume).find(|one| one.name == name)
+    }
+
+    /// The number of the volume's replica in the pool of a snapshot replica.
+    pub(super) fn replica_beside(&self, snapshot: &Snapshot, copy: &SnapshotCopy) -> Option<u32> {
+        let mut replicas = self.volume(&snapshot.volume)?.volume.replicas.iter();
+        let found = replicas.find(|one| one.node == copy.node && one.pool == copy.pool);
+        found.map(|one| one.id)
     }
 
     /// The ready snapshots, the newest one first.

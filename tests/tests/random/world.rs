@@ -237,6 +237,7 @@ impl World {
                 thread::sleep(Duration::from_secs(seconds.parse()?));
                 true
             }
+            ["rest"] => self.rest().map(|()| true)?,
             ["steady"] => self.start_writer().map(|()| true)?,
             ["settle"] => self.settle().map(|()| true)?,
             ["interrupt", millis, ..] => {
