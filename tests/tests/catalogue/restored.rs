@@ -9,7 +9,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
 use stor_api::client::Error;
-use stor_api::objects::{MemberRole, NodeState, VolumeAdoption, VolumeState};
+use stor_api::objects::{
+    MemberRole, NodeState, SnapshotCopyState, SnapshotState, VolumeAdoption, VolumeState,
+};
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::history::History;
@@ -369,6 +371,44 @@ fn restored_schedule_prunes_nothing_until_its_retention_is_confirmed() -> anyhow
         // The snapshots of the lost runs are unknown to the catalogue.
         cluster.skip_orphan_check();
         Ok(())
+    })
+}
+
+#[test]
+fn snapshot_survives_a_backup_that_was_taken_during_its_move() -> anyhow::Result<()> {
+    cluster::with_failpoints(|cluster| {
+        let backup = cluster.scratch().join("catalogue.backup");
+        let run = |line: &str| cluster.storctl_line(line).map(drop);
+        let wait_for_only_replica = || {
+            wait::until(wait::LONG, "the snapshot is on s2 alone", || {
+                let snapshot = cluster.run(cluster.client().snapshot("db1", "a"))?;
+                ensure!(snapshot.state == SnapshotState::Ready, "{snapshot:?}");
+                let copies = snapshot.copies.iter().map(|copy| (&*copy.node, copy.state));
+                Ok(copies.eq([("s2", SnapshotCopyState::Present)]))
+            })
+        };
+        let mut history = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?.fill_and_detach(SLOTS)?;
+        run("replica remove db1 --node s2 --yes")?;
+        run("snapshot create db1@a")?;
+        cluster.pause_at(
+            "s2",
+            "recopy-flushed",
+            || run("replica move db1 --from s1 --to s2"),
+            || run(&format!("controller backup {}", backup.display())),
+        )?;
+        wait_for_only_replica()?;
+
+        cluster.kill(cluster.controllers())?;
+        restore(cluster, &backup)?;
+        wait::until(wait::LONG, "the volume is unlocked", || {
+            let is_unlocked = Volume::of(cluster, "db1")
+                .get()
+                .is_ok_and(|one| one.state != VolumeState::CatalogueBehind);
+            Ok(is_unlocked || adopt(cluster, "db1").is_ok())
+        })?;
+        wait_for_only_replica()?;
+        run("volume create copy --from-snapshot db1@a --replicas 1")?;
+        verify(&Volume::of(cluster, "copy"), &mut history)
     })
 }
 

@@ -200,6 +200,9 @@ fn add_snapshots(
     for one in snapshots {
         let creating = one.phase == SnapshotPhase::Creating;
         let volume = volumes.get(&one.volume.to_string());
+        // A rebuild takes the place of what is there. For a stale row, that may be the last complete snapshot replica.
+        let may_rebuild =
+            one.phase == SnapshotPhase::Ready && !volume.is_some_and(|volume| volume.maybe_stale);
         for (replica, copy) in one.replicas.iter().filter(|(_, copy)| copy.node == node) {
             let is_new = copy.phase == SnapshotReplicaPhase::Creating;
             let check = volume.and_then(|volume| volume.snapshot_check(one.id, *replica));
@@ -210,8 +213,7 @@ fn add_snapshots(
                 pool: copy.pool.clone(),
                 may_create: creating && is_new,
                 delete: copy.phase == SnapshotReplicaPhase::Deleting,
-                rebuild: (is_new && one.phase == SnapshotPhase::Ready)
-                    .then(|| others(one, *replica, addresses, issuer)),
+                rebuild: (is_new && may_rebuild).then(|| others(one, *replica, addresses, issuer)),
                 repair: check.map(|_| others(one, *replica, addresses, issuer)),
                 verify: check.map(|check| proto::SnapshotVerification {
                     run: check.run,

@@ -74,23 +74,26 @@ impl Apply<'_> {
         }
         let volume = self.require_volume(id).await?;
         for snapshot in all {
+            let mut presumed = Vec::new();
+            for (replica, copy) in &snapshot.replicas {
+                presumed.extend((copy.phase == SnapshotReplicaPhase::Creating).then_some(*replica));
+            }
             for (replica, member) in &volume.row.replicas {
-                let location = volume.locations.get(replica);
-                let Some(location) = location.filter(|one| one.phase == ReplicaPhase::Ready) else {
-                    continue;
-                };
-                let is_here = |copy: &SnapshotReplica| copy.is_at(&member.node, &location.pool);
-                match snapshot.replicas.get(replica) {
-                    Some(copy) if is_here(copy) && copy.phase == SnapshotReplicaPhase::Creating => {}
-                    None if !snapshot.replicas.values().any(is_here) => {
-                        self.insert_snapshot_replica(snapshot.id, &volume, *replica)
-                            .await?;
-                    }
-                    Some(_) | None => continue,
+                let lacks_snapshot = volume.locations.get(replica).is_some_and(|location| {
+                    let mut copies = snapshot.replicas.values();
+                    location.phase == ReplicaPhase::Ready
+                        && !copies.any(|copy| copy.is_at(&member.node, &location.pool))
+                });
+                if lacks_snapshot && !snapshot.replicas.contains_key(replica) {
+                    self.insert_snapshot_replica(snapshot.id, &volume, *replica)
+                        .await?;
+                    presumed.push(*replica);
                 }
-                self.set_snapshot_replica_phase(snapshot.id, *replica, SnapshotReplicaPhase::Ready)
+            }
+            for replica in presumed {
+                self.set_snapshot_replica_phase(snapshot.id, replica, SnapshotReplicaPhase::Ready)
                     .await?;
-                self.run(MARK_COPY, (snapshot.id, *replica)).await?;
+                self.run(MARK_COPY, (snapshot.id, replica)).await?;
             }
         }
         Ok(())
