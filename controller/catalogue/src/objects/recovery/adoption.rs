@@ -149,7 +149,9 @@ impl Apply<'_> {
         {
             self.remove_target(target).await?;
         }
-        self.unlock_volume(adoption.volume).await?;
+        if let Some(stale) = &before {
+            self.unlock_volume(&stale.row).await?;
+        }
         self.touch_all().await?;
         let message = format!(
             "Volume {} was adopted from its replicas at view {}.",

@@ -10,6 +10,7 @@ mod adoption;
 use serde::{Deserialize, Serialize};
 use sqlx::{Row, SqliteConnection};
 use stor_replication::ids::{View, VolumeId};
+use stor_replication::volume_row::VolumeRow;
 use uuid::Uuid;
 
 use crate::Time;
@@ -198,7 +199,7 @@ impl Apply<'_> {
             if self.dry_run {
                 continue;
             }
-            self.unlock_volume(*id).await?;
+            self.unlock_volume(&volume.row).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
@@ -210,9 +211,10 @@ impl Apply<'_> {
         self.verification_changed(changed).await
     }
 
-    async fn unlock_volume(&mut self, id: VolumeId) -> ApplyResult<()> {
-        self.run(SET_MAYBE_STALE, (false, self.index, id)).await?;
-        Box::pin(self.presume_snapshot_replicas(id)).await
+    async fn unlock_volume(&mut self, stale: &VolumeRow) -> ApplyResult<()> {
+        self.run(SET_MAYBE_STALE, (false, self.index, stale.volume))
+            .await?;
+        Box::pin(self.presume_snapshot_replicas(stale)).await
     }
 
     /// Marks every node's desired state as changed, because it depends on whether any volume may be stale.

@@ -2,7 +2,8 @@
 //! one, removed where the volume has no replica, and recorded as lost when its node or pool is forcibly
 //! deleted.
 
-use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
+use stor_replication::ids::{ReplicaId, SnapshotId};
+use stor_replication::volume_row::VolumeRow;
 
 use super::{Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count};
@@ -63,26 +64,28 @@ impl Apply<'_> {
     /// Records each ready snapshot as complete beside every replica of a volume whose row was stale. Rebuilds may
     /// have ended since the backup, and their sources may be deleted. A node that lacks the snapshot replica reports
     /// it as missing, and then rebuilds it. No other one is deleted before the node reports it as present (S7).
-    pub(crate) async fn presume_snapshot_replicas(&mut self, id: VolumeId) -> ApplyResult<()> {
+    pub(crate) async fn presume_snapshot_replicas(&mut self, stale: &VolumeRow) -> ApplyResult<()> {
         if self.feature_version < TIMELINE_SNAPSHOTS {
             return Ok(());
         }
-        let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
+        let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(stale.volume)).await?;
         all.retain(|one| one.phase == SnapshotPhase::Ready && one.clone.is_none());
         if all.is_empty() {
             return Ok(());
         }
-        let volume = self.require_volume(id).await?;
+        let volume = self.require_volume(stale.volume).await?;
         for snapshot in all {
             let mut presumed = Vec::new();
             for (replica, copy) in &snapshot.replicas {
                 presumed.extend((copy.phase == SnapshotReplicaPhase::Creating).then_some(*replica));
             }
             for (replica, member) in &volume.row.replicas {
+                // The volume may have left a pool and come back. A rollback only gives its replicas new numbers.
+                let is_new = volume.row.lineage == stale.lineage && !stale.replicas.contains_key(replica);
                 let lacks_snapshot = volume.locations.get(replica).is_some_and(|location| {
                     let mut copies = snapshot.replicas.values();
                     location.phase == ReplicaPhase::Ready
-                        && !copies.any(|copy| copy.is_at(&member.node, &location.pool))
+                        && (is_new || !copies.any(|copy| copy.is_at(&member.node, &location.pool)))
                 });
                 if lacks_snapshot && !snapshot.replicas.contains_key(replica) {
                     self.insert_snapshot_replica(snapshot.id, &volume, *replica)
