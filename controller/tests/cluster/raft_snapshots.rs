@@ -187,6 +187,7 @@ fn action(random: &mut Random, index: u64) -> Action {
             tenant: None,
             format: VolumeFormat::default(),
             newer_key: None,
+            snapshot_replicas: Vec::new(),
         }),
     }
 }

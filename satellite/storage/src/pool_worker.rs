@@ -82,8 +82,14 @@ pub struct PoolReport {
     pub recovered: Option<Repair>,
 }
 
-/// The unknown replicas found in a pool, each with its superblock or the error from reading it.
-pub type Search = BTreeMap<Key, Result<Superblock, String>>;
+/// What a pool contains beyond the desired state.
+#[derive(Clone, Debug, Default)]
+pub struct Search {
+    /// The replicas, each with its superblock or the error from reading it.
+    pub replicas: BTreeMap<Key, Result<Superblock, String>>,
+    /// The snapshot replicas, unless they are reported as orphans.
+    pub snapshots: BTreeSet<SnapshotReplicaKey>,
+}
 
 /// Runs the jobs of one pool and keeps the pool open between them.
 #[derive(Debug, Default)]
@@ -325,14 +331,22 @@ impl PoolWorker {
     /// Like [`Self::search`], for a pool with orphans. A large pool is searched once for each orphan scan.
     pub fn search_among_orphans(&mut self, known: &BTreeSet<Key>) -> Option<Search> {
         if self.last_search.is_none() || known.len() <= SWEEP_VOLUMES {
-            self.last_search = self.search(known);
+            self.last_search = self.search_replicas(known);
         }
         self.last_search.clone()
     }
 
-    /// Scans for replicas that are not in `known`. Returns `None` if the pool is not open or cannot be
-    /// listed.
-    pub fn search(&self, known: &BTreeSet<Key>) -> Option<Search> {
+    /// Scans for replicas and snapshot replicas that are not in `known`. Returns `None` if the pool is not open or
+    /// cannot be listed.
+    pub fn search(&self, known: &Expected) -> Option<Search> {
+        let mut search = self.search_replicas(&known.replicas)?;
+        search.snapshots = orphans::find_snapshots(&self.pool.as_ref()?.store(), known)
+            .inspect_err(|error| tracing::warn!(error, "cannot list the snapshot replicas in the pool"))
+            .ok()?;
+        Some(search)
+    }
+
+    fn search_replicas(&self, known: &BTreeSet<Key>) -> Option<Search> {
         let pool = self.pool.as_ref()?;
         let all = match pool.list() {
             Ok(all) => all,
@@ -342,7 +356,10 @@ impl PoolWorker {
             }
         };
         let unknown = all.into_iter().filter(|key| !known.contains(key));
-        Some(unknown.map(|key| (key, pool.superblock(key))).collect())
+        Some(Search {
+            replicas: unknown.map(|key| (key, pool.superblock(key))).collect(),
+            snapshots: BTreeSet::new(),
+        })
     }
 
     /// Releases the pool's storage, or resumes an interrupted release.

@@ -1,11 +1,11 @@
 //! The steps that back up the catalogue, and later restore it as `docs/admin/disaster-recovery.md` says.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::ensure;
 use stor_api::client::Client;
-use stor_api::objects::{Pool, Snapshot, SnapshotCopy, VolumeState};
+use stor_api::objects::{Pool, VolumeState};
 
 use super::site::is_at_rest;
 use super::verdicts::{LOST, Outcome, UNSETTLED};
@@ -18,8 +18,7 @@ const CONTROLLER: &str = "c1";
 pub(super) struct SavedCatalogue {
     /// The volumes with their names, and the pools.
     objects: BTreeSet<String>,
-    /// The numbers of each snapshot's replicas, by its ID.
-    snapshots: BTreeMap<String, BTreeSet<u32>>,
+    snapshots: BTreeSet<String>,
     was_restored: bool,
 }
 
@@ -34,13 +33,11 @@ impl World {
         let pools: Vec<Pool> = self.site.get("pool list")?.unwrap_or_default();
         let volumes = self.view.volumes.iter().chain(&self.view.trash);
         let volumes = volumes.map(|one| format!("{} {} {}", one.volume.id, one.volume.name, one.retired));
-        let numbers = |one: &Snapshot| one.copies.iter().map(|copy| copy.replica).collect();
-        let snapshots = self.view.snapshots.iter();
         Ok(Some(SavedCatalogue {
             objects: volumes
                 .chain(pools.iter().map(|one| format!("{}/{}", one.node, one.name)))
                 .collect(),
-            snapshots: snapshots.map(|one| (one.id.clone(), numbers(one))).collect(),
+            snapshots: self.view.snapshots.iter().map(|one| one.id.clone()).collect(),
             was_restored: false,
         }))
     }
@@ -62,33 +59,16 @@ impl World {
         Ok(self.saved_catalogue.is_some())
     }
 
-    /// Whether a catalogue that knows these replicas of a snapshot finds it. It also looks for one with the number of
-    /// the volume's replica, which a rollback changes.
-    fn can_find(&self, id: &str, known: &BTreeSet<u32>) -> bool {
-        let snapshot = self.view.snapshots.iter().find(|one| one.id == id);
-        snapshot.is_some_and(|one| {
-            let is_found = |copy: &SnapshotCopy| {
-                known.contains(&copy.replica) || self.view.replica_beside(one, copy) == Some(copy.replica)
-            };
-            one.copies.iter().any(is_found)
-        })
-    }
-
-    /// Applies only while the volumes and the pools are those of the backup, and all its snapshots can be found.
+    /// Applies only while the volumes and the pools are those of the backup, and no snapshot of it has been deleted.
     pub(super) fn restore_catalogue(&mut self) -> anyhow::Result<bool> {
         let (Some(now), Some(saved)) = (self.inventory()?, &self.saved_catalogue) else {
             return Ok(false);
         };
-        if now.objects != saved.objects || !saved.snapshots.iter().all(|(id, known)| self.can_find(id, known))
-        {
+        if now.objects != saved.objects || !now.snapshots.is_superset(&saved.snapshots) {
             return Ok(false);
         }
         // Later snapshots and settings are lost.
-        for id in now
-            .snapshots
-            .keys()
-            .filter(|id| !saved.snapshots.contains_key(*id))
-        {
+        for id in now.snapshots.difference(&saved.snapshots) {
             self.model.kept.remove(id);
             self.view.snapshots.retain(|one| one.id != *id);
         }

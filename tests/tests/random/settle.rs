@@ -87,7 +87,7 @@ impl World {
             }
             let mut snapshots = world.view.snapshots.iter();
             let behind = snapshots.find(|one| {
-                let is_beside = |copy: &SnapshotCopy| world.view.replica_beside(one, copy).is_some();
+                let is_beside = |copy: &SnapshotCopy| world.view.has_replica_beside(one, copy);
                 !one.copies.iter().all(is_beside)
             });
             Ok(world.passing_state().or(behind.map(|one| format!("{one:?}"))))

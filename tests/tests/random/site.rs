@@ -95,11 +95,13 @@ impl View {
         self.backups_of(volume).find(|one| one.name == name)
     }
 
-    /// The number of the volume's replica in the pool of a snapshot replica.
-    pub(super) fn replica_beside(&self, snapshot: &Snapshot, copy: &SnapshotCopy) -> Option<u32> {
-        let mut replicas = self.volume(&snapshot.volume)?.volume.replicas.iter();
-        let found = replicas.find(|one| one.node == copy.node && one.pool == copy.pool);
-        found.map(|one| one.id)
+    /// Whether the volume has a replica in the pool of a snapshot replica.
+    pub(super) fn has_replica_beside(&self, snapshot: &Snapshot, copy: &SnapshotCopy) -> bool {
+        let mut replicas = self
+            .volume(&snapshot.volume)
+            .into_iter()
+            .flat_map(|one| &one.volume.replicas);
+        replicas.any(|one| one.node == copy.node && one.pool == copy.pool)
     }
 
     /// The ready snapshots, the newest one first.

@@ -20,6 +20,7 @@ use crate::class::{ClassTimeouts, StoredClassSpec};
 use crate::feature_version::NEWEST;
 use crate::node::NodeConnection;
 use crate::pool::PoolsObserved;
+use crate::recovery::{AdoptedReplica, Adoption};
 use crate::replica::ReplicaPhase;
 use crate::signing_key::AddSigningKey;
 use crate::tenant::StoredTenantSpec;
@@ -285,5 +286,36 @@ async fn replaying_the_log_produces_the_same_database() {
             assert_eq!(serde_json::from_str::<Reply>(&text).unwrap(), reply);
         }
         assert_eq!(dump(&mut fresh.conn, nothing).await, written);
+    }
+}
+
+/// Marks v1 as stale, and returns an adoption that leaves it detached, with its replica on s1.
+async fn lock_for_adoption(c: &mut Catalogue) -> Adoption {
+    let view = |n| View {
+        epoch: Epoch(n),
+        config: ConfigSeq(n),
+    };
+    let reported = vec![(id(1), view(5))];
+    c.run(Action::MarkUnverified { reported }).await.unwrap();
+    let before = c.volume("v1").await.row;
+    Adoption {
+        volume: id(1),
+        name: "v1".into(),
+        expect: Some(before.revision),
+        size: before.size,
+        lineage: before.lineage,
+        view: view(6),
+        min_in_sync: 1,
+        tenant: None,
+        format: volume::VolumeFormat::default(),
+        newer_key: None,
+        snapshot_replicas: Vec::new(),
+        replicas: vec![AdoptedReplica {
+            replica: ReplicaId(0),
+            node: "s1".into(),
+            pool: "sp01".into(),
+            joined: Some(ConfigSeq(5)),
+        }],
+        owner: None,
     }
 }

@@ -9,7 +9,7 @@ use super::replicas::place_on_s3;
 use super::*;
 use crate::node::NodeKind;
 use crate::pool::DeletePool;
-use crate::recovery::NewTimeline;
+use crate::recovery::{FoundSnapshotReplica, NewTimeline};
 use crate::replica::RemoveReplica;
 use crate::snapshot::{
     CreateSnapshots, DropSnapshotReplica, NewSnapshot, RebuildSnapshotReplica, Snapshot, SnapshotPhase,
@@ -392,19 +392,41 @@ async fn snapshot_rebuild_may_have_ended_after_the_catalogue_backup() {
         c.run(Action::MarkVerified { volumes }).await,
         Ok(Outcome::Changed)
     );
-    let missing = |node: &str, replica| {
-        Action::SnapshotReplicasObserved(SnapshotReplicasObserved {
-            node: node.to_owned(),
-            deleted: Vec::new(),
-            created: Vec::new(),
-            lost: vec![(snap(), ReplicaId(replica))],
-        })
-    };
-    assert_eq!(c.run(missing("s1", 0)).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(lost("s1", 0)).await, Ok(Outcome::Changed));
     let kept = load_snapshot(&mut c).await;
     assert_eq!(kept.phase, SnapshotPhase::Ready);
     assert_eq!(kept.replicas[&ReplicaId(1)].phase, SnapshotReplicaPhase::Ready);
     // The rebuild had not ended after all.
-    assert_eq!(c.run(missing("s2", 1)).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(lost("s2", 1)).await, Ok(Outcome::Changed));
     assert_eq!(load_snapshot(&mut c).await.phase, SnapshotPhase::Failed);
+}
+
+#[tokio::test]
+async fn adoption_records_only_snapshot_replicas_that_a_rebuild_has_made() {
+    let mut c = attached().await;
+    let revision = c.index - 1;
+    move_replica(&mut c, revision, 0).await;
+    c.run(replica_removed("s2", 1, 1)).await.unwrap();
+    create_snapshot(&mut c, &[0, 2], 2).await;
+    let found = |snapshot, replica, pool: &str| FoundSnapshotReplica {
+        snapshot,
+        replica: ReplicaId(replica),
+        node: "s2".into(),
+        pool: pool.into(),
+    };
+    let mut adoption = lock_for_adoption(&mut c).await;
+    adoption.snapshot_replicas = vec![
+        found(snap(), 7, "sp01"),
+        // The catalogue has given up the first number, and knows the second on another node.
+        found(snap(), 1, "sp01"),
+        found(snap(), 2, "sp01"),
+        found(snap(), 8, "unknown"),
+        found(SnapshotId(Uuid::from_u128(502)), 9, "sp01"),
+    ];
+    c.run(Action::AdoptVolume(adoption)).await.unwrap();
+    let ready = |(replica, node)| at(replica, node, SnapshotReplicaPhase::Ready);
+    assert_eq!(
+        snapshot_replicas(&mut c).await,
+        [(0, "s1"), (2, "s3"), (7, "s2")].map(ready)
+    );
 }

@@ -6,10 +6,10 @@ use super::fixture::{back, with_snapshot};
 use super::*;
 use crate::attachment::{Attach, Detach, Purpose};
 use crate::node::DeleteNode;
-use crate::recovery::{AdoptedOwner, AdoptedReplica, Adoption};
+use crate::recovery::{AdoptedOwner, Adoption};
 use crate::replica::AcceptRollback;
 use crate::target::{AdvanceTarget, ChangeTarget, DeleteTarget, MoveTarget, StoredTargetSpec, TargetStep};
-use crate::volume::{DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots, VolumeFormat};
+use crate::volume::{DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots};
 
 fn spec(n: u8, secret: &str) -> StoredTargetSpec {
     StoredTargetSpec {
@@ -240,35 +240,10 @@ async fn encrypted_volume_needs_listed_nodes_of_its_tenant() {
 async fn adoption_keeps_a_target_only_if_a_node_serves_it() {
     for is_gateway in [false, true] {
         let mut c = served().await;
-        let view = |n| View {
-            epoch: Epoch(n),
-            config: ConfigSeq(n),
-        };
-        c.run(Action::MarkUnverified {
-            reported: vec![(id(1), view(5))],
-        })
-        .await
-        .unwrap();
+        let planned = lock_for_adoption(&mut c).await;
         refused(&mut c, start(1, "s1"), "older").await;
         refused(&mut c, delete(false), "older").await;
-        let before = c.volume("v1").await.row;
         let adoption = Adoption {
-            volume: id(1),
-            name: "v1".into(),
-            expect: Some(before.revision),
-            size: before.size,
-            lineage: before.lineage,
-            view: view(6),
-            min_in_sync: 1,
-            tenant: None,
-            format: VolumeFormat::default(),
-            newer_key: None,
-            replicas: vec![AdoptedReplica {
-                replica: ReplicaId(0),
-                node: "s1".into(),
-                pool: "sp01".into(),
-                joined: Some(ConfigSeq(5)),
-            }],
             owner: Some(AdoptedOwner {
                 node: "s1".into(),
                 transport: "nbd".into(),
@@ -277,6 +252,7 @@ async fn adoption_keeps_a_target_only_if_a_node_serves_it() {
                 purpose: Purpose::User,
                 attachment: None,
             }),
+            ..planned
         };
         c.run(Action::AdoptVolume(adoption)).await.unwrap();
         assert_eq!(c.volume("v1").await.target.is_some(), is_gateway);

@@ -200,7 +200,7 @@ fn add_snapshots(
     for one in snapshots {
         let creating = one.phase == SnapshotPhase::Creating;
         let volume = volumes.get(&one.volume.to_string());
-        // A rebuild takes the place of what is there. For a stale row, that may be the last complete snapshot replica.
+        // A rebuild replaces the existing file. For a stale row, that may be the last complete snapshot replica.
         let may_rebuild =
             one.phase == SnapshotPhase::Ready && !volume.is_some_and(|volume| volume.maybe_stale);
         for (replica, copy) in one.replicas.iter().filter(|(_, copy)| copy.node == node) {

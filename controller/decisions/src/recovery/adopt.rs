@@ -150,6 +150,7 @@ pub fn adoption(
         tenant: None,
         format: VolumeFormat::default(),
         newer_key: None,
+        snapshot_replicas: findings.snapshot_replicas(id),
     };
     Ok(AdoptionPlan {
         steps: steps(&candidates, best, &adoption, row),

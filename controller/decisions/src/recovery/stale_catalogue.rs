@@ -15,11 +15,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_catalogue::node::{Node, NodeKind};
-use stor_catalogue::recovery::is_newer_view;
+use stor_catalogue::recovery::{FoundSnapshotReplica, is_newer_view};
 use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::volume::Volume;
-use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
-use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
+use stor_proto::satellite::{EngineStatus, PoolStatus, ReplicaState, ReplicaStatus};
+use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
 
 use super::format::stored_keys;
 use crate::observed::Observations;
@@ -56,6 +56,7 @@ impl FoundReplica<'_> {
 pub struct Findings<'a> {
     replicas: BTreeMap<VolumeId, Vec<FoundReplica<'a>>>,
     engines: BTreeMap<VolumeId, Vec<(&'a str, &'a EngineStatus)>>,
+    pools: Vec<(&'a str, &'a PoolStatus)>,
     /// The reasons why the reports may be incomplete, one line for each node.
     pub unreported: Vec<String>,
 }
@@ -103,6 +104,9 @@ impl<'a> Findings<'a> {
             for (volume, engine) in &node_report.engines {
                 findings.engines.entry(*volume).or_default().push((name, engine));
             }
+            findings
+                .pools
+                .extend(node_report.pools.values().map(|pool| (name, pool)));
         }
         for unregistered in observed.unregistered() {
             findings.unreported.push(format!(
@@ -124,6 +128,26 @@ impl<'a> Findings<'a> {
     /// The reported engines of a volume, with their nodes.
     pub fn engines(&self, volume: VolumeId) -> &[(&'a str, &'a EngineStatus)] {
         self.engines.get(&volume).map_or(&[], Vec::as_slice)
+    }
+
+    /// The snapshot replicas of a volume that the catalogue does not list for their nodes.
+    pub(super) fn snapshot_replicas(&self, volume: VolumeId) -> Vec<FoundSnapshotReplica> {
+        let volume = volume.to_string();
+        let found = self.pools.iter().flat_map(|(node, pool)| {
+            let of_volume = pool
+                .unknown_snapshots
+                .iter()
+                .filter(|one| one.volume_id == volume);
+            of_volume.filter_map(|one| {
+                Some(FoundSnapshotReplica {
+                    snapshot: SnapshotId(one.snapshot_id.parse().ok()?),
+                    replica: ReplicaId(one.replica),
+                    node: (*node).to_owned(),
+                    pool: pool.name.clone(),
+                })
+            })
+        });
+        found.collect()
     }
 
     /// The volumes that have readable replicas but are not in `known`.

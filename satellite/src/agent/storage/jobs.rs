@@ -89,9 +89,9 @@ impl Storage {
                 let result = worker.reconcile(&spec, &boot, &opener, &task).map(Box::new);
                 let search = match result.as_ref().map(|report| report.orphans.as_deref()) {
                     // An unknown replica would be among the orphans.
-                    Ok(Some([])) => Some(Search::new()),
+                    Ok(Some([])) => Some(Search::default()),
                     Ok(Some(_)) => worker.search_among_orphans(&known.replicas),
-                    _ => worker.search(&known.replicas),
+                    _ => worker.search(&known),
                 };
                 Outcome::Reconciled(result, search)
             };

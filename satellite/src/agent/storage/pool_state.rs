@@ -64,7 +64,7 @@ pub(super) struct Slot {
     measured: Option<(Instant, Usage)>,
     /// Names of the orphans that the next job must remove.
     pub(super) remove: Vec<String>,
-    /// The replicas in the pool that are not in the desired state, or `None` before the first scan.
+    /// What the pool contains beyond the desired state, or `None` before the first scan.
     pub(super) search: Option<Search>,
     pub(super) probe_threads: Arc<Semaphore>,
     /// The last check of the replicas' files, and its start.

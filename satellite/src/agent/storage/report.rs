@@ -34,6 +34,14 @@ fn load(pool: &std::path::Path) -> proto::PoolLoad {
     }
 }
 
+fn unknown_snapshot((volume, snapshot, replica): &SnapshotReplicaKey) -> proto::UnknownSnapshotReplica {
+    proto::UnknownSnapshotReplica {
+        volume_id: volume.to_string(),
+        snapshot_id: snapshot.to_string(),
+        replica: replica.0,
+    }
+}
+
 impl Storage {
     /// Returns the status of each pool.
     pub fn pools(&self) -> Vec<proto::PoolStatus> {
@@ -62,6 +70,8 @@ impl Storage {
                         status.metadata_used_bytes = report.usage.metadata_used;
                         status.checked = report.orphans.is_some();
                         status.orphans = report.orphans.iter().flatten().map(orphan).collect();
+                        let unknown = slot.search.iter().flat_map(|search| &search.snapshots);
+                        status.unknown_snapshots = unknown.map(unknown_snapshot).collect();
                         status.occupant = report.occupant.clone().unwrap_or_default();
                         status.id = report.id.to_string();
                         status.disks.clone_from(&report.footprint.disks);
@@ -140,7 +150,7 @@ impl Storage {
         // Unknown replicas are reported again next time, because they may be gone by then.
         let searches = self.pools.values().filter_map(|slot| slot.search.as_ref());
         let unknown = searches
-            .flat_map(|search| search.keys().map(|key| key.0))
+            .flat_map(|search| search.replicas.keys().map(|key| key.0))
             .collect();
         let mut volumes = std::mem::replace(&mut self.activity.unreported, unknown);
         volumes.extend(&self.activity.unreported);
@@ -206,6 +216,7 @@ impl Storage {
             .filter_map(|(name, slot)| Some((name, slot.search.as_ref()?)));
         searched.flat_map(move |(name, search)| {
             search
+                .replicas
                 .range(replica_keys(volume))
                 .filter(|(key, _)| !self.desired.replicas.contains_key(key))
                 .map(|(key, superblock)| unknown_replica_status(*key, name, superblock))

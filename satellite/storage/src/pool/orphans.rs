@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::backing::Key;
 use super::lvm::thin_volumes::{STOR_TAG, ThinStore, parse_replica_name, parse_snapshot_name};
+use super::snapshots::SnapshotReplicaKey;
 use super::store::{Location, ReplicaStore};
 
 /// The replicas and snapshot replicas that a pool is expected to contain.
@@ -62,6 +63,21 @@ pub fn find(store: &ReplicaStore, wanted: &Expected) -> Result<Vec<Orphan>, Stri
         }
         Location::Thin(store) => in_thin_pool(store, wanted),
     }
+}
+
+/// Finds the snapshot replicas that are not expected, including unfinished ones.
+pub fn find_snapshots(
+    store: &ReplicaStore,
+    wanted: &Expected,
+) -> Result<BTreeSet<SnapshotReplicaKey>, String> {
+    let key = |orphan: &Orphan| match &store.0 {
+        Location::Directory(_) => {
+            let (volume, file) = orphan.name.split_once('/')?;
+            parse_snapshot_file(VolumeId(volume.parse().ok()?), file)
+        }
+        Location::Thin(_) => parse_snapshot_name(&orphan.name),
+    };
+    Ok(find(store, wanted)?.iter().filter_map(key).collect())
 }
 
 /// Removes the entries in `names` that are still orphans. Returns the failed removals with their errors. An
@@ -146,15 +162,10 @@ fn in_volume(
 
 /// The orphan kind of a file in a volume's directory, or `None` if the file is not an orphan.
 fn orphan_kind(directory: &Path, file: &str, volume: VolumeId, wanted: &Expected) -> Option<&'static str> {
-    let (first, rest) = file.split_once('.')?;
-    if let Some(snapshot) = first
-        .strip_prefix('s')
-        .and_then(|text| Uuid::parse_str(text).ok())
-    {
-        let replica = rest.split('.').next()?.strip_prefix('r')?.parse().ok()?;
-        let key = (volume, SnapshotId(snapshot), ReplicaId(replica));
+    if let Some(key) = parse_snapshot_file(volume, file) {
         return (!wanted.snapshots.contains(&key)).then_some(SNAPSHOT);
     }
+    let (first, rest) = file.split_once('.')?;
     let replica = ReplicaId(first.strip_prefix('r')?.parse().ok()?);
     if !wanted.replicas.contains(&(volume, replica)) {
         return Some(REPLICA);
@@ -163,6 +174,14 @@ fn orphan_kind(directory: &Path, file: &str, volume: VolumeId, wanted: &Expected
     let is_created = || directory.join(format!("r{replica}.meta")).exists();
     let unfinished = ["data.unfinished", "meta.unfinished"].contains(&rest);
     (unfinished && is_created()).then_some(LEFTOVER)
+}
+
+/// The snapshot replica to which a file in a volume's directory belongs.
+fn parse_snapshot_file(volume: VolumeId, file: &str) -> Option<SnapshotReplicaKey> {
+    let mut parts = file.split('.');
+    let snapshot = parts.next()?.strip_prefix('s')?.parse().ok()?;
+    let replica = parts.next()?.strip_prefix('r')?.parse().ok()?;
+    Some((volume, SnapshotId(snapshot), ReplicaId(replica)))
 }
 
 fn orphan(entry: &DirEntry, name: String, kind: &'static str) -> io::Result<Orphan> {

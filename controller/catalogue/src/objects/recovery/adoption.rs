@@ -1,7 +1,7 @@
 //! Adoption, which rebuilds the row of a volume from what its replicas report.
 
 use serde::{Deserialize, Serialize};
-use stor_replication::ids::{ConfigSeq, Lineage, ReplicaId, View, VolumeId};
+use stor_replication::ids::{ConfigSeq, Lineage, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::EjectReason;
 
 use crate::context::{Apply, ApplyResult};
@@ -56,6 +56,10 @@ pub struct Adoption {
     /// Replaces the wrapped key of a known volume that was rekeyed after the backup of the catalogue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer_key: Option<String>,
+    /// The snapshot replicas that the catalogue does not know. Every controller ignores them before feature version
+    /// [`crate::feature_version::TIMELINE_SNAPSHOTS`], so that an unfinished upgrade blocks no adoption.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshot_replicas: Vec<FoundSnapshotReplica>,
 }
 
 impl Adoption {
@@ -79,6 +83,19 @@ pub struct AdoptedReplica {
     /// For an in-sync replica, the membership version that it confirms. A replica with `None` gets a full
     /// resync.
     pub joined: Option<ConfigSeq>,
+}
+
+/// A snapshot replica that a node has found in one of its pools.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FoundSnapshotReplica {
+    /// Snapshot ID.
+    pub snapshot: SnapshotId,
+    /// The number of the volume's replica beside which it was made.
+    pub replica: ReplicaId,
+    /// Node name.
+    pub node: String,
+    /// Pool name.
+    pub pool: String,
 }
 
 /// The engine of an [`Adoption`].
@@ -124,6 +141,10 @@ impl Apply<'_> {
             // The replicas are newer than this setting.
             self.store_checksums(adoption.volume, None).await?;
         }
+        if let Some(stale) = &before {
+            // This depends on the replica numbers that the catalogue knew, so it precedes their replacement.
+            Box::pin(self.adopt_snapshot_replicas(stale, &adoption.snapshot_replicas)).await?;
+        }
         self.run(DELETE_REPLICAS, id).await?;
         for replica in &adoption.replicas {
             // The backup may have been taken during a rollback that was later undone.
@@ -149,9 +170,7 @@ impl Apply<'_> {
         {
             self.remove_target(target).await?;
         }
-        if let Some(stale) = &before {
-            self.unlock_volume(&stale.row).await?;
-        }
+        self.unlock_volume(adoption.volume).await?;
         self.touch_all().await?;
         let message = format!(
             "Volume {} was adopted from its replicas at view {}.",

@@ -10,7 +10,6 @@ mod adoption;
 use serde::{Deserialize, Serialize};
 use sqlx::{Row, SqliteConnection};
 use stor_replication::ids::{View, VolumeId};
-use stor_replication::volume_row::VolumeRow;
 use uuid::Uuid;
 
 use crate::Time;
@@ -199,7 +198,7 @@ impl Apply<'_> {
             if self.dry_run {
                 continue;
             }
-            self.unlock_volume(&volume.row).await?;
+            self.unlock_volume(*id).await?;
             let object = volume.object();
             let message = format!(
                 "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
@@ -211,10 +210,9 @@ impl Apply<'_> {
         self.verification_changed(changed).await
     }
 
-    async fn unlock_volume(&mut self, stale: &VolumeRow) -> ApplyResult<()> {
-        self.run(SET_MAYBE_STALE, (false, self.index, stale.volume))
-            .await?;
-        Box::pin(self.presume_snapshot_replicas(stale)).await
+    async fn unlock_volume(&mut self, id: VolumeId) -> ApplyResult<()> {
+        self.run(SET_MAYBE_STALE, (false, self.index, id)).await?;
+        Box::pin(self.presume_snapshot_replicas(id)).await
     }
 
     /// Marks every node's desired state as changed, because it depends on whether any volume may be stale.

@@ -237,7 +237,7 @@ impl Apply<'_> {
         volume: VolumeId,
         replica: ReplicaId,
     ) -> ApplyResult<()> {
-        self.run(SET_NUMBERS, (replica.0 + 1, volume)).await
+        self.run(SET_NUMBERS, (replica.0.saturating_add(1), volume)).await
     }
 }
 

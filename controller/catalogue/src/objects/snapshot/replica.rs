@@ -2,16 +2,16 @@
 //! one, removed where the volume has no replica, and recorded as lost when its node or pool is forcibly
 //! deleted.
 
-use stor_replication::ids::{ReplicaId, SnapshotId};
-use stor_replication::volume_row::VolumeRow;
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 
 use super::{Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count};
-use crate::db::statements;
+use crate::db::{query, statements};
 use crate::feature_version::{DATA_GUARDS, TIMELINE_SNAPSHOTS, VERDICTS};
-use crate::objects::replica::ReplicaPhase;
-use crate::objects::snapshot;
+use crate::objects::recovery::FoundSnapshotReplica;
+use crate::objects::replica::{NEXT_REPLICA, ReplicaPhase};
 use crate::objects::volume::{Volume, VolumePhase};
+use crate::objects::{pool, snapshot};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -20,6 +20,11 @@ statements! {
     DELETE_SNAPSHOT_REPLICA = "DELETE FROM snapshot_copies WHERE snapshot = ? AND replica = ?";
     DELETE_SNAPSHOT_REPLICAS_ON = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     MARK_COPY = "UPDATE snapshot_copies SET is_copy = 1, outdated = 0 WHERE snapshot = ? AND replica = ?";
+}
+
+/// Whether a snapshot follows the replicas of its volume.
+fn is_maintained(snapshot: &Snapshot) -> bool {
+    snapshot.phase == SnapshotPhase::Ready && snapshot.clone.is_none()
 }
 
 impl Apply<'_> {
@@ -61,31 +66,59 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Records each ready snapshot as complete beside every replica of a volume whose row was stale. Rebuilds may
-    /// have ended since the backup, and their sources may be deleted. A node that lacks the snapshot replica reports
-    /// it as missing, and then rebuilds it. No other one is deleted before the node reports it as present (S7).
-    pub(crate) async fn presume_snapshot_replicas(&mut self, stale: &VolumeRow) -> ApplyResult<()> {
+    /// Records the replicas that ready snapshots have got since the backup, as unfinished until the volume's unlock.
+    /// Only their nodes know their numbers, because moves and rollbacks renumber the replicas of the volume.
+    pub(crate) async fn adopt_snapshot_replicas(
+        &mut self,
+        stale: &Volume,
+        found: &[FoundSnapshotReplica],
+    ) -> ApplyResult<()> {
         if self.feature_version < TIMELINE_SNAPSHOTS {
             return Ok(());
         }
-        let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(stale.volume)).await?;
-        all.retain(|one| one.phase == SnapshotPhase::Ready && one.clone.is_none());
+        let id = stale.row.volume;
+        let next: u32 = query(NEXT_REPLICA, id).value(self.conn).await?;
+        for one in found {
+            // What an abandoned replica has left may come from an aborted attempt, and hold other data.
+            let was_abandoned = one.replica.0 < next && !stale.row.replicas.contains_key(&one.replica);
+            let snapshot = snapshot::snapshot(self.conn, one.snapshot).await?;
+            let is_lacking = snapshot.is_some_and(|snapshot| {
+                snapshot.volume == id
+                    && is_maintained(&snapshot)
+                    && !snapshot.replicas.contains_key(&one.replica)
+            });
+            if is_lacking && !was_abandoned && pool::pool(self.conn, &one.pool, &one.node).await?.is_some() {
+                let values = (one.snapshot, one.replica, &one.node, &one.pool);
+                self.run(INSERT_SNAPSHOT_REPLICA, values).await?;
+                self.reserve_replica_number(id, one.replica).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records each ready snapshot as complete beside every replica of a volume whose row was stale. Rebuilds may
+    /// have ended since the backup, and their sources may be deleted. A node that lacks the snapshot replica reports
+    /// it as missing, and then rebuilds it. No other one is deleted before the node reports it as present (S7).
+    pub(crate) async fn presume_snapshot_replicas(&mut self, id: VolumeId) -> ApplyResult<()> {
+        if self.feature_version < TIMELINE_SNAPSHOTS {
+            return Ok(());
+        }
+        let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
+        all.retain(is_maintained);
         if all.is_empty() {
             return Ok(());
         }
-        let volume = self.require_volume(stale.volume).await?;
+        let volume = self.require_volume(id).await?;
         for snapshot in all {
             let mut presumed = Vec::new();
             for (replica, copy) in &snapshot.replicas {
                 presumed.extend((copy.phase == SnapshotReplicaPhase::Creating).then_some(*replica));
             }
             for (replica, member) in &volume.row.replicas {
-                // The volume may have left a pool and come back. A rollback only gives its replicas new numbers.
-                let is_new = volume.row.lineage == stale.lineage && !stale.replicas.contains_key(replica);
                 let lacks_snapshot = volume.locations.get(replica).is_some_and(|location| {
                     let mut copies = snapshot.replicas.values();
                     location.phase == ReplicaPhase::Ready
-                        && (is_new || !copies.any(|copy| copy.is_at(&member.node, &location.pool)))
+                        && !copies.any(|copy| copy.is_at(&member.node, &location.pool))
                 });
                 if lacks_snapshot && !snapshot.replicas.contains_key(replica) {
                     self.insert_snapshot_replica(snapshot.id, &volume, *replica)
