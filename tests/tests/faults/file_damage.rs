@@ -141,8 +141,12 @@ fn dead_file_system_is_unmounted_and_mounted_again_without_a_restart() -> anyhow
             wait::until(wait::LONG, "the pool is unmounted", || {
                 succeeds("umount", &[], &dir)
             })?;
-            let (status, findings, _) = cluster.storctl(&["controller", "fsck"])?;
-            ensure!(status != 0 && findings.contains("REPLICA_FAILED"), "{findings}");
+            // The node closes the replica's files before it reports their failure.
+            wait::until(wait::LONG, "fsck names the replica", || {
+                let (status, findings, _) = cluster.storctl(&["controller", "fsck"])?;
+                ensure!(status != 0, "{findings}");
+                Ok(findings.contains("REPLICA_FAILED"))
+            })?;
             ensure!(fs::read_dir(&dir)?.next().is_none() && mount()?);
             cluster.wait_healthy()?;
             volume.verify(&volume.attach_socket()?, &mut history)?;
