@@ -29,7 +29,7 @@ use rustix::io::Errno;
 use stor_device::blockdev::Claim;
 use stor_device::clock;
 use stor_device::ublk::{self, Control, Device, NewDevice, State, UblkError};
-use stor_host::lock;
+use stor_host::{lock, process};
 use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 
@@ -242,10 +242,14 @@ impl UblkDevices {
                     device.pid, spec.engine
                 )));
             }
-            State::Waiting => control
-                .end_recovery(index, spec.engine)
-                .map_err(|error| failed(&error))?,
+            State::Waiting => {
+                ensure_queue_is_open(spec.engine, index)?;
+                control
+                    .end_recovery(index, spec.engine)
+                    .map_err(|error| failed(&error))?;
+            }
             State::Dead if self.unstarted().remove(&index) => {
+                ensure_queue_is_open(spec.engine, index)?;
                 control
                     .start(index, spec.engine)
                     .map_err(|error| failed(&error))?;
@@ -390,6 +394,26 @@ fn pending_writes_error(path: &Path) -> DeviceError {
         "pending writes to {} are waiting for an engine",
         path.display()
     ))
+}
+
+/// Fails unless the engine still has the device's queue open. The kernel does not check that. Without a
+/// server, it crashes at the first request of a new device, and a resumed device can never be recovered.
+///
+/// An exiting process loses its descriptors before the kernel cancels its fetches, but may count as running
+/// for longer.
+fn ensure_queue_is_open(engine: i32, index: u32) -> Result<(), DeviceError> {
+    // The directory differs if the engine has outlived its container.
+    let name = format!("ublkc{index}");
+    let may_be_queue = |link| match fs::read_link(link) {
+        Ok(file) => file.ends_with(&name),
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    };
+    if process::descriptors(engine).any(may_be_queue) {
+        return Ok(());
+    }
+    Err(DeviceError::Failed(format!(
+        "the engine exited before ublk device {index} was connected to it"
+    )))
 }
 
 fn is_busy(error: &UblkError) -> bool {

@@ -280,6 +280,43 @@ fn crash_during_detach(driver: Driver, cluster: &Cluster, volume: Volume<'_>) ->
     driver.detach_and_verify(volume, &device)
 }
 
+/// Kills the engine after the agent has decided to connect the device to it: at the attach, after a crash
+/// of the engine, and after a crash of the agent.
+pub(crate) fn check_engine_crash_before_connection(driver: Driver, test: &str) -> anyhow::Result<()> {
+    driver.with(test, |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &NODES)?;
+        let kill = || process::kill(volume.engine(CLIENT)?, &cluster.dir());
+        let crash_after = |begin: &dyn Fn() -> anyhow::Result<()>| {
+            cluster.pause_at(CLIENT, "device-to-connect", begin, || {
+                kill()?;
+                // Nothing shows when the kernel has handled the exit, which it does in the background.
+                std::thread::sleep(Duration::from_secs(1));
+                Ok(())
+            })
+        };
+        let spec = volume::attachment_spec(CLIENT, driver.transport(), false);
+        crash_after(&|| {
+            cluster.run(cluster.client().attach(volume.name, &spec))?;
+            Ok(())
+        })?;
+        let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer
+            .wait_for(100)
+            .context("after a crash of the first engine")?;
+
+        crash_after(&kill)?;
+        writer.wait_for(100).context("after a crash of a new engine")?;
+
+        cluster.kill(&[CLIENT])?;
+        crash_after(&|| cluster.start_again(&[CLIENT]))?;
+        writer
+            .wait_for(100)
+            .context("after a crash of an adopted engine")?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
 /// Crashes the agent at each failpoint of creating and removing a device, and checks that there is exactly
 /// one device after an attach and none after a detach.
 pub(crate) fn check_agent_crash_at_each_step(driver: Driver, test: &str) -> anyhow::Result<()> {

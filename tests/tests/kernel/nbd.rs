@@ -157,6 +157,12 @@ fn nbd_device_survives_engine_and_agent_crashes_without_io_error() -> anyhow::Re
 }
 
 #[test]
+fn nbd_device_survives_an_engine_that_dies_before_its_connection() -> anyhow::Result<()> {
+    let test = "nbd::nbd_device_survives_an_engine_that_dies_before_its_connection";
+    device::check_engine_crash_before_connection(Driver::Nbd, test)
+}
+
+#[test]
 fn nbd_device_keeps_its_connections_across_an_engine_handover() -> anyhow::Result<()> {
     let test = "nbd::nbd_device_keeps_its_connections_across_an_engine_handover";
     Driver::Nbd.with(test, |cluster| {

@@ -65,6 +65,12 @@ fn io_continues_when_engine_and_agent_are_killed() -> anyhow::Result<()> {
 }
 
 #[test]
+fn io_continues_when_an_engine_dies_before_its_connection() -> anyhow::Result<()> {
+    let test = "ublk::io_continues_when_an_engine_dies_before_its_connection";
+    device::check_engine_crash_before_connection(Driver::Ublk, test)
+}
+
+#[test]
 fn io_continues_across_an_engine_handover() -> anyhow::Result<()> {
     Driver::Ublk.with("ublk::io_continues_across_an_engine_handover", |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;

@@ -128,6 +128,7 @@ impl VolumeTask {
             let spec = self.device_spec(transport);
             self.relink = false;
             self.run_device_operation(now, move |devices| {
+                failpoint::point("device-to-connect");
                 let connected = devices.connect(volume, &spec);
                 failpoint::point("device-connected");
                 DeviceDone::Connected(connected, spec)
