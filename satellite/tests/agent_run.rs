@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use stor_host::process::has_open;
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
@@ -436,21 +437,13 @@ async fn replicas_are_served_without_any_controller() {
     let satellite = start(&world.state(), "https://127.0.0.1:1");
     let data = world.files()[0].clone();
     let served = tokio::time::timeout(fake_controller::TEST_TIMEOUT, async {
-        while !has_open(satellite.child.id(), &data) {
+        while !has_open(satellite.child.id().cast_signed(), &data) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
     served
         .await
         .expect("timed out waiting for the satellite to open the replica");
-}
-
-fn has_open(pid: u32, file: &Path) -> bool {
-    let Ok(open) = fs::read_dir(format!("/proc/{pid}/fd")) else {
-        return false;
-    };
-    open.filter_map(Result::ok)
-        .any(|open| fs::read_link(open.path()).is_ok_and(|target| target == file))
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+pub use stor_host::process::has_open;
 
 use crate::wait;
 
@@ -56,17 +57,6 @@ fn state(pid: i32) -> Option<char> {
 pub fn group(pid: i32) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
-}
-
-/// Whether process `pid` has the file `path` open.
-pub fn has_open(pid: i32, path: &Path) -> bool {
-    let files = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    files
-        .filter_map(|entry| fs::read_link(entry.path()).ok())
-        .any(|target| target == path)
 }
 
 /// All other processes that have `dir` on their command line.

@@ -64,9 +64,7 @@ fn small_change_in_a_large_volume_transfers_little() -> anyhow::Result<()> {
         change(b, 16, 5)?;
         let expected = b.digest("db1")?;
         // A rejoin needs the promotion's backup. That is retried if the detach has aborted its snapshot.
-        b.wait_mirror("db1", "has announced the promotion", &|one| {
-            one.job.is_none() && one.reason.is_none()
-        })?;
+        b.wait_announced("db1")?;
         timed(a, "mirror rejoin db1 --yes")?;
         timed(b, "mirror demote db1")?;
         timed(a, "mirror promote db1")?;

@@ -56,10 +56,9 @@ fn snapshots_of_a_mirror_do_not_fill_the_quota_that_a_schedule_needs() -> anyhow
         for (from, to) in [(a, b), (b, a)] {
             from.ok("mirror demote db1")?;
             to.ok("mirror promote db1")?;
-            wait::until(wait::LONG, "the promotion is announced", || {
-                let last = to.details("db1")?.last_backup;
-                let is_announced = last.is_some_and(|backup| backup.name.starts_with("promoted-"));
-                Ok(is_announced && !to.ok("snapshot list")?.contains("promoted-"))
+            to.wait_announced("db1")?;
+            wait::until(wait::LONG, "the promotion's snapshot is deleted", || {
+                Ok(!to.ok("snapshot list")?.contains("promoted-"))
             })?;
             to.run_schedule("db1")?;
         }

@@ -212,6 +212,14 @@ impl Site {
         })
     }
 
+    /// Waits until the volume's last backup is the one that announces its promotion.
+    pub(super) fn wait_announced(&self, name: &str) -> anyhow::Result<()> {
+        wait::until(wait::LONG, "the promotion is announced", || {
+            let last = self.details(name)?.last_backup;
+            Ok(last.is_some_and(|backup| backup.name.starts_with("promoted-")))
+        })
+    }
+
     /// Waits until a job of the mirror has made progress.
     pub(super) fn wait_job(&self, name: &str) -> anyhow::Result<BackupJob> {
         let mirror = self.wait_mirror(name, "has a job", &|mirror| mirror.job.is_some())?;
