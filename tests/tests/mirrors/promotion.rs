@@ -51,6 +51,7 @@ fn two_primaries_are_reported_and_keep_their_data() -> anyhow::Result<()> {
     with_two(Pools::Host, |a, b| {
         let (first, second) = (mirrored(a, b, 4)?, Volume::of(b, "db1"));
         b.ok("mirror promote db1 --force --yes")?;
+        b.wait_announced("db1")?;
         fill(second, 2, 2)?;
         b.run_schedule("db1")?;
         let mut backups = Vec::new();
@@ -76,6 +77,7 @@ fn two_primaries_are_reported_and_keep_their_data() -> anyhow::Result<()> {
 
         b.ok("mirror demote db1")?;
         a.ok("mirror promote db1")?;
+        a.wait_announced("db1")?;
         a.run_schedule("db1")?;
         fill(first, 1, 8)?;
         let last = a.run_schedule("db1")?;

@@ -212,7 +212,8 @@ impl Site {
         })
     }
 
-    /// Waits until the volume's last backup is the one that announces its promotion.
+    /// Waits until the volume's last backup is the one that announces its promotion. A standby applies only the
+    /// newest backup, so it would skip that of a run which overtakes the announcement.
     pub(super) fn wait_announced(&self, name: &str) -> anyhow::Result<()> {
         wait::until(wait::LONG, "the promotion is announced", || {
             let last = self.details(name)?.last_backup;

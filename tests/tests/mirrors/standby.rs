@@ -59,6 +59,7 @@ fn standby_follows_discard_resize_rekey_and_pruning() -> anyhow::Result<()> {
         a.ok("mirror demote db1")?;
         a.refuses_to_attach("db1", "standby")?;
         b.ok("mirror promote copy")?;
+        b.wait_announced("copy")?;
         ensure!(b.export("copy --key-file new-key")? == plaintext);
         b.install_key("new-key")?;
         fill(standby, 1, 4)?;
