@@ -237,17 +237,15 @@ impl World {
 
     /// Reads a backup without the cluster, which thus learns nothing about damage, and cannot delay it.
     pub(super) fn export_backup(&mut self, backup: &Backup, options: &str) -> anyhow::Result<Answer> {
-        let patience = std::mem::replace(&mut self.site.patience, wait::LONG);
-        let answer = self.site.storctl(&format!(
+        let line = format!(
             "backup export {}@{} {} --force --from {}{options}{}",
             backup.volume,
             backup.name,
             self.site.file(EXPORTED).display(),
             self.site.remote.location(),
             self.key_option(self.model.get(&backup.snapshot_id))
-        ));
-        self.site.patience = patience;
-        answer
+        );
+        self.with_patience(wait::LONG, |world| world.site.storctl(&line))
     }
 
     /// Checks that a backup has the right content. If the test has damaged a pack, one chunk may be missing.

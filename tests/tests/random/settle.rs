@@ -171,8 +171,14 @@ impl World {
 
     /// Repeats a step until it succeeds.
     pub(super) fn insist(&mut self, step: &str) -> anyhow::Result<()> {
+        let mut patience = self.site.patience;
         self.until(UNSETTLED, |world| {
-            Ok((world.step(step)? != Outcome::Done).then(|| format!("`{step}` does not succeed")))
+            let outcome = world.with_patience(patience, |world| world.step(step))?;
+            // A repeated scrub starts from the beginning, so it would time out again.
+            if outcome == Outcome::Unknown {
+                patience *= 2;
+            }
+            Ok((outcome != Outcome::Done).then(|| format!("`{step}` does not succeed")))
         })
     }
 

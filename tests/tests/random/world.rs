@@ -163,6 +163,14 @@ impl World {
         self.site.patience = patience * self.site.slowness();
     }
 
+    /// Runs `work` with another `--timeout` for its commands.
+    pub(super) fn with_patience<T>(&mut self, patience: Duration, work: impl FnOnce(&mut Self) -> T) -> T {
+        let usual = std::mem::replace(&mut self.site.patience, patience);
+        let result = work(self);
+        self.site.patience = usual;
+        result
+    }
+
     pub(super) fn step(&mut self, step: &str) -> anyhow::Result<Outcome> {
         self.note(step);
         if self.depth == 0 {
