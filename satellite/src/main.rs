@@ -29,6 +29,9 @@ use uuid::Uuid;
 
 /// Number of tokio worker threads. They run only the control path: I/O has its own threads and processes.
 const WORKERS: usize = 2;
+/// How long an idle blocking thread stays. The threads take turns at the agent's periodic checks, so with tokio's
+/// default of 10 s, those that a burst has started would never end.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 
 /// Set by a satellite that restarts itself to discard its state. It is not a setting.
 const DISCARD_STATE_VAR: &str = "STOR_INTERNAL_DISCARD_STATE";
@@ -405,6 +408,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
+        .thread_keep_alive(IDLE_THREAD_LIFETIME)
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
