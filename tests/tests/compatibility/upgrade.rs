@@ -1,6 +1,7 @@
 //! Upgrades from a release: the current programs take over its directories, or restore its backup.
 
 use std::fs;
+use std::iter;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -64,12 +65,16 @@ fn old_standbys_follow_their_primary_and_are_promoted() -> anyhow::Result<()> {
                 check_volume(cluster, volume, volume)?;
             }
 
-            let groups = || anyhow::Ok(fields(&cluster.retry(&["snapshot", "list"])?, "group"));
-            let before = groups()?;
-            cluster.retry(&["schedule", "run", "shop"])?;
-            let mut new = groups()?;
-            new.retain(|group| !before.contains(group));
-            ensure!(matches!(&new[..], [a, b] if a == b), "not one group: {new:?}");
+            // The promotion also takes snapshots, in the background, so only the name identifies those of the run.
+            let run = cluster.retry(&["schedule", "run", "shop"])?;
+            let snapshots = cluster.retry(&["snapshot", "list"])?;
+            let groups: Vec<_> = iter::zip(fields(&snapshots, "name"), fields(&snapshots, "group"))
+                .filter_map(|(name, group)| (run.get("name") == Some(&name)).then_some(group))
+                .collect();
+            ensure!(
+                matches!(&groups[..], [a, b] if a == b),
+                "not one group: {snapshots}"
+            );
             Ok(())
         })
     })
