@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
@@ -175,8 +176,8 @@ async fn stored_controller_addresses_are_also_dialled() {
     accept_session(&mut incoming).await.receive_hello().await;
 }
 
-/// Starts a TCP proxy for a controller that can be made to hang: it then accepts connections but forwards no
-/// data. Returns its address, the switch that makes it hang, and its connection count.
+/// Starts a TCP proxy for a controller that can be made to hang: it then accepts connections but holds their
+/// data back. Returns its address, the switch that makes it hang, and its connection count.
 async fn hanging_proxy(controller: &str) -> (String, watch::Sender<bool>, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
@@ -191,14 +192,12 @@ async fn hanging_proxy(controller: &str) -> (String, watch::Sender<bool>, Arc<At
             let (upstream, mut hangs) = (upstream.clone(), hangs.clone());
             tokio::spawn(async move {
                 let mut server = TcpStream::connect(&upstream).await.unwrap();
-                let copied = tokio::io::copy_bidirectional(&mut client, &mut server);
-                let hung = tokio::select! {
-                    _ = copied => false,
-                    hangs = hangs.wait_for(|hangs| *hangs) => hangs.is_ok(),
-                };
-                if hung {
-                    // Both connections stay open.
-                    std::future::pending::<()>().await;
+                let mut copied = std::pin::pin!(tokio::io::copy_bidirectional(&mut client, &mut server));
+                while hangs.wait_for(|hangs| !hangs).await.is_ok() {
+                    tokio::select! {
+                        _ = &mut copied => return,
+                        _ = hangs.changed() => {}
+                    }
                 }
             });
         }
@@ -226,6 +225,31 @@ async fn hung_controller_is_skipped_even_if_named_as_leader() {
     );
     satellite.publish_status(1);
     while second.receive_status().await.desired_revision != 1 {}
+}
+
+/// A full link delays the handshake, the admission and the keepalives.
+#[tokio::test]
+async fn slow_leader_is_kept_while_no_other_controller_leads() {
+    const DELAY: Duration = Duration::from_millis(3200);
+    let (leader_address, mut incoming) = leader().await;
+    let (slow, hang, dialled) = hanging_proxy(&leader_address).await;
+    let follower = controller(Behavior::Redirect(slow.clone())).await;
+    let delay_traffic = async || {
+        hang.send(true).unwrap();
+        tokio::time::sleep(DELAY).await;
+        hang.send(false).unwrap();
+    };
+    let satellite = Satellite::dial(&[&slow, &follower]);
+    delay_traffic().await;
+    let mut session = accept_session(&mut incoming).await;
+    tokio::time::sleep(DELAY).await;
+    session.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    satellite.publish_status(1);
+    while session.receive_status().await.desired_revision != 1 {}
+    delay_traffic().await;
+    satellite.publish_status(2);
+    while session.receive_status().await.desired_revision != 2 {}
+    assert_eq!(dialled.load(Ordering::SeqCst), 1);
 }
 
 /// The session must not depend on the agent's runtime, whose threads may be blocked.

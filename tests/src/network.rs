@@ -303,6 +303,16 @@ impl Network {
         ip(&format!("netns exec {} tc qdisc {change}", self.name("switch")))
     }
 
+    /// Lets idle TCP connections keep their windows, as on many servers. A burst then fills a slow link at once.
+    pub fn keep_idle_tcp_windows(&self) -> anyhow::Result<()> {
+        self.machines.iter().try_for_each(|machine| {
+            let name = self.name(machine);
+            ip(&format!(
+                "netns exec {name} sysctl net.ipv4.tcp_slow_start_after_idle=0"
+            ))
+        })
+    }
+
     /// Delays every frame to a machine by 10 ms ± 5 ms and drops 1 % of them, for the rest of the network's life.
     /// Cuts no longer match the machines if the kernel lacks netem.
     pub fn impair(&self) -> anyhow::Result<()> {

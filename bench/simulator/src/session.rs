@@ -1,5 +1,6 @@
 //! The session of one simulated satellite. Its timeouts, keepalives and backoff are those of
 //! `satellite/src/agent/`, because they decide the leader's idle load and the duration of a leader change.
+//! It lacks their search for the successor of a silent leader.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tonic::transport::Endpoint;
 
 use crate::node::Node;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);

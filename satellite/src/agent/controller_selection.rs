@@ -1,18 +1,16 @@
 //! Selection of the next controller to connect to.
 //!
 //! The controllers from the command line and those reported in the last session are tried in round-robin
-//! order, but a leader hint takes priority. An unresponsive controller is tried last for a while, and hints
-//! that point to it are ignored, because the other controllers keep naming a hung leader until they have
-//! elected a new one. The list from the last session is stored on disk, because the cluster may no longer use
-//! any address from the command line.
+//! order, but a leader hint takes priority. The list from the last session is stored on disk, because the
+//! cluster may no longer use any address from the command line.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use stor_satellite_control::state_file;
-use tokio::time::Instant;
+use tokio::sync::watch;
 use uuid::Uuid;
 
 /// Backoff during the first round of failed attempts. A controller that has just started responds within this
@@ -28,10 +26,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum number of leader hints followed without a backoff. It is enough for a concurrent leader change,
 /// but prevents a busy loop between two controllers that name each other.
 const MAX_CONSECUTIVE_HINTS: u32 = 3;
-
-/// How long an unresponsive controller is tried only if all others are unresponsive too. This is twice the
-/// maximum election timeout, so by then the others have elected a leader if they can.
-const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Maximum number of controller addresses to remember.
 const MAX_ADDRESSES: usize = 16;
@@ -51,12 +45,11 @@ pub struct Dialer {
     configured: Vec<String>,
     file: PathBuf,
     discovered: Vec<String>,
-    rotation: VecDeque<String>,
+    /// All addresses, starting with the next one to try.
+    rotation: watch::Sender<VecDeque<String>>,
     hint: Option<String>,
     consecutive_hints: u32,
     failures: u32,
-    /// Unresponsive addresses, each with the time of its last timeout.
-    unresponsive: BTreeMap<String, Instant>,
 }
 
 impl Dialer {
@@ -64,36 +57,38 @@ impl Dialer {
     /// last session.
     pub fn new(configured: Vec<String>, file: PathBuf) -> Self {
         let discovered = load(&file);
-        let mut dialer = Self {
+        let dialer = Self {
             configured,
             file,
             discovered,
-            rotation: VecDeque::new(),
+            rotation: watch::Sender::default(),
             hint: None,
             consecutive_hints: 0,
             failures: 0,
-            unresponsive: BTreeMap::new(),
         };
         dialer.rebuild_rotation();
         dialer
     }
 
-    fn rebuild_rotation(&mut self) {
-        self.rotation.clear();
+    fn rebuild_rotation(&self) {
+        let mut rotation = VecDeque::new();
         for address in self.discovered.iter().chain(&self.configured) {
-            if !self.rotation.contains(address) {
-                self.rotation.push_back(address.clone());
+            if !rotation.contains(address) {
+                rotation.push_back(address.clone());
             }
         }
+        self.rotation.send_replace(rotation);
+    }
+
+    /// Subscribes to the addresses of all known controllers.
+    pub fn addresses(&self) -> watch::Receiver<VecDeque<String>> {
+        self.rotation.subscribe()
     }
 
     /// Returns the next connection attempt.
     pub fn choose(&mut self) -> Attempt {
-        self.unresponsive
-            .retain(|_, since| since.elapsed() < UNRESPONSIVE_PERIOD);
         if let Some(address) = self.hint.take()
             && self.consecutive_hints < MAX_CONSECUTIVE_HINTS
-            && !self.unresponsive.contains_key(&address)
         {
             self.consecutive_hints += 1;
             return Attempt {
@@ -103,19 +98,14 @@ impl Dialer {
         }
         self.consecutive_hints = 0;
         let delay = self.backoff();
-        // Advance to the next responsive address, or to the next address if all are unresponsive.
-        let next = self
-            .rotation
-            .iter()
-            .position(|address| !self.unresponsive.contains_key(address));
-        let ahead = next.unwrap_or(0) + 1;
-        self.rotation.rotate_left(ahead.min(self.rotation.len()));
-        let address = self.rotation.back().cloned().unwrap_or_default();
+        self.rotation
+            .send_modify(|rotation| rotation.rotate_left(rotation.len().min(1)));
+        let address = self.rotation.borrow().back().cloned().unwrap_or_default();
         Attempt { address, delay }
     }
 
     fn backoff(&self) -> Duration {
-        let rounds = self.failures / u32::try_from(self.rotation.len().max(1)).unwrap_or(u32::MAX);
+        let rounds = self.failures / u32::try_from(self.rotation.borrow().len().max(1)).unwrap_or(u32::MAX);
         if self.failures == 0 {
             return Duration::ZERO;
         }
@@ -132,14 +122,6 @@ impl Dialer {
     /// leader.
     pub fn failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
-    }
-
-    /// Records that a controller did not respond or stopped responding, so that the others are tried first.
-    pub fn mark_unresponsive(&mut self, address: &str) {
-        self.failed();
-        if self.unresponsive.len() < MAX_ADDRESSES || self.unresponsive.contains_key(address) {
-            self.unresponsive.insert(address.to_owned(), Instant::now());
-        }
     }
 
     /// Records the leader address that the last controller returned.
@@ -213,44 +195,14 @@ mod tests {
         Dialer::new(given, PathBuf::from("/nonexistent/controllers.json"))
     }
 
-    /// Simulates that the unresponsive period of every address has expired.
-    fn expire_unresponsive(dialer: &mut Dialer) {
-        for since in dialer.unresponsive.values_mut() {
-            *since = since.checked_sub(UNRESPONSIVE_PERIOD * 2).unwrap();
-        }
-    }
-
     #[test]
-    fn unresponsive_controller_is_skipped_despite_leader_hints() {
-        let mut dialer = dialer(&["a", "b", "c"]);
-        assert_eq!(dialer.choose().address, "a");
-        dialer.mark_unresponsive("a");
-        for expected in ["b", "c", "b", "c"] {
-            assert_eq!(dialer.choose().address, expected);
-            dialer.set_leader_hint("a".to_owned());
-        }
-        // The other controllers have elected a new leader.
-        dialer.set_leader_hint("c".to_owned());
-        assert_eq!(dialer.choose().address, "c");
-        dialer.failed();
-        // After the unresponsive period, the controller may have recovered.
-        expire_unresponsive(&mut dialer);
-        dialer.set_leader_hint("a".to_owned());
-        assert_eq!(dialer.choose().address, "a");
-    }
-
-    #[test]
-    fn all_controllers_are_tried_in_rotation_when_all_are_unresponsive() {
+    fn controllers_take_turns_after_a_few_hints() {
         let mut dialer = dialer(&["a", "b"]);
         let mut dialled = Vec::new();
-        for _ in 0..4 {
-            let next = dialer.choose().address;
-            dialer.mark_unresponsive(&next);
-            dialled.push(next);
+        for _ in 0..9 {
+            dialled.push(dialer.choose().address);
+            dialer.set_leader_hint("c".to_owned());
         }
-        assert_eq!(dialled, ["a", "b", "a", "b"]);
-        let mut alone = self::dialer(&["a"]);
-        alone.mark_unresponsive("a");
-        assert_eq!(alone.choose().address, "a");
+        assert_eq!(dialled, ["a", "c", "c", "c", "b", "c", "c", "c", "a"]);
     }
 }

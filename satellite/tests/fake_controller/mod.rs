@@ -18,6 +18,7 @@ use stor_proto::satellite::from_satellite::Kind as FromSatellite;
 use stor_proto::satellite::satellites_server::{Satellites, SatellitesServer};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use tokio_stream::adapters::Peekable;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
@@ -27,7 +28,7 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The controller's side of one satellite session.
 pub(crate) struct FakeSession {
-    incoming: Streaming<proto::FromSatellite>,
+    incoming: Peekable<Streaming<proto::FromSatellite>>,
     outgoing: mpsc::Sender<Result<proto::FromController, Status>>,
 }
 
@@ -113,13 +114,11 @@ impl Satellites for Service {
             Behavior::NoLeader => Err(rejection),
             Behavior::Lead(sessions) => {
                 let (outgoing, queue) = mpsc::channel(16);
-                sessions
-                    .send(FakeSession {
-                        incoming: request.into_inner(),
-                        outgoing,
-                    })
-                    .await
-                    .unwrap();
+                let mut incoming = request.into_inner().peekable();
+                // A call without a message only asks whether this controller leads.
+                if incoming.peek().await.is_some() {
+                    sessions.send(FakeSession { incoming, outgoing }).await.unwrap();
+                }
                 Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
             }
         }

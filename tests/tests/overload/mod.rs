@@ -67,6 +67,7 @@ fn check_full_links(direction: &str, receivers: &[&str]) -> anyhow::Result<()> {
             let mut machines = receivers.iter().map(|node| machine_of(node));
             machines.try_for_each(|machine| cluster.network()?.throttle(&machine, kbits))
         };
+        cluster.network()?.keep_idle_tcp_windows()?;
         let load = Load::prepare(cluster)?;
         throttle(Some(SLOW_LINK_KBITS))?;
         let commands = [&format!("node check {CLIENT}"), "snapshot create busy1@busy"];

@@ -25,7 +25,7 @@ use crate::security::enrollment;
 
 /// A session that has missed three heartbeats may be replaced.
 const SESSION_SILENCE_LIMIT: Duration = Duration::from_secs(3);
-/// How long to wait for the response to a probe. The dialling satellite times out after two seconds.
+/// How long to wait for the response to a probe. A dialling satellite up to release 0.4.0 times out after two seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum stored length of a process id, in characters.
 const MAX_PROCESS_ID: usize = 64;

@@ -2,25 +2,24 @@
 
 use std::time::Duration;
 
+use hyper_util::rt::TokioIo;
 use stor_host::root_cause;
 use stor_proto::Features;
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::InspectReader;
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 
 use super::error::SessionError;
+use super::silence::Silence;
 use super::{Connection, FromController, FromSatellite, RESPONSE_TIMEOUT, Session, send};
 use crate::agent::status::StatusSender;
 
-/// Timeout for the TCP connection, which takes about a millisecond on a LAN.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Keepalive interval and timeout. A stopped or partitioned controller is detected after their sum, which is
-/// about the duration of an election. It is short because a write may be waiting for the controller, while a
-/// false alarm only costs a reconnect.
-const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
+/// A controller is pinged when it has sent nothing for this long.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity of the queue of outgoing messages.
 const OUTGOING_QUEUE_CAPACITY: usize = 16;
@@ -29,8 +28,12 @@ const OUTGOING_QUEUE_CAPACITY: usize = 16;
 const HEARTBEAT_RANGE_MS: std::ops::RangeInclusive<u32> = 50..=60_000;
 
 impl Session {
-    pub(super) async fn connect(&mut self, address: &str) -> Result<Connection, SessionError> {
-        let channel = self.dial(address).await?;
+    pub(super) async fn connect(
+        &mut self,
+        address: &str,
+        silence: &Silence,
+    ) -> Result<Connection, SessionError> {
+        let channel = self.dial(address, silence).await?;
         let mut client =
             SatellitesClient::new(channel).max_decoding_message_size(stor_proto::MAX_SESSION_MESSAGE_BYTES);
         let (outgoing, queue) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
@@ -67,13 +70,17 @@ impl Session {
         })
     }
 
-    async fn dial(&self, address: &str) -> Result<Channel, SessionError> {
+    async fn dial(&self, address: &str, silence: &Silence) -> Result<Channel, SessionError> {
         let endpoint = endpoint(address).map_err(|source| SessionError::Address {
             address: address.to_owned(),
             source,
         })?;
-        let connecting = endpoint.connect_with_connector(self.connector.clone());
-        timeout(CONNECT_TIMEOUT, connecting)
+        let silence = silence.clone();
+        let connector = self.connector.clone().map_response(move |stream| {
+            TokioIo::new(InspectReader::new(stream.into_inner(), move |_| silence.end()))
+        });
+        let connecting = endpoint.connect_with_connector(connector);
+        timeout(RESPONSE_TIMEOUT, connecting)
             .await
             .map_err(|_| SessionError::Timeout)?
             .map_err(|error| SessionError::Connect(root_cause(&error)))
@@ -85,8 +92,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(address.to_owned())?
         // Longer than the timeout in `dial`, which must expire first so that a timeout can be distinguished
         // from a refused connection.
-        .connect_timeout(CONNECT_TIMEOUT * 2)
-        .http2_keep_alive_interval(KEEP_ALIVE.0)
-        .keep_alive_timeout(KEEP_ALIVE.1)
+        .connect_timeout(RESPONSE_TIMEOUT * 2)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(RESPONSE_TIMEOUT)
         .keep_alive_while_idle(true))
 }

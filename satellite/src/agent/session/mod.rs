@@ -7,7 +7,7 @@
 //! * Every request is resent on each new session until it gets a response.
 //! * The session reconnects indefinitely, because a node without controllers keeps its current state and must
 //!   reconnect when they return.
-//! * An unresponsive controller is abandoned within three seconds, and another controller is tried first.
+//! * A silent controller is abandoned early only if another one leads, because the link may just be full.
 //! * The session has its own thread ([`spawn`]), so heartbeats continue while the rest of the agent is
 //!   blocked on a disk.
 
@@ -15,6 +15,7 @@ mod connect;
 mod dispatch;
 mod error;
 mod requests;
+mod silence;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,13 +36,13 @@ use crate::catalogue_requests::PendingRequest;
 use crate::check::Checker;
 use error::SessionError;
 use requests::Open;
+use silence::Silence;
 
 pub use connect::endpoint;
 
-/// Timeout for receiving `Welcome`, and for handing a message to the connection. A leader confirms its
-/// leadership with the other controllers before it responds, which takes milliseconds. A stopped controller
-/// never responds, although its kernel accepts the connection.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for connecting, for `Welcome`, for a keepalive, and for handing a message to the connection. Each
+/// takes milliseconds on an idle LAN, and seconds on a full link.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long the session waits for the controller addresses or the quarantine state to be written to disk.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -193,18 +194,13 @@ impl Session {
             let key = self.trust.credentials().public_key().ok().map(|key| key.id());
             let rejected_key = self.quarantine.as_ref().and_then(Quarantine::key);
             self.hello.duplicate = rejected_key.is_some() && rejected_key == key.as_ref();
-            let error = match self.connect(&next.address).await {
-                Ok(connection) => {
-                    self.set_quarantine(None).await;
-                    tracing::info!(controller = %next.address, "session with the leading controller established");
-                    self.logged_errors.clear();
-                    self.is_established.send_replace(true);
-                    let error = self.serve(connection).await;
-                    self.is_established.send_replace(false);
-                    error
-                }
-                Err(error) => error,
+            let silence = Silence::default();
+            let successor = silence.successor(&next.address, self.dialer.addresses(), self.connector.clone());
+            let error = tokio::select! {
+                error = self.connect_and_serve(&next.address, &silence) => error,
+                leader = successor => SessionError::Superseded { leader },
             };
+            self.is_established.send_replace(false);
             match &error {
                 SessionError::AgentShutdown => return,
                 SessionError::NotLeader { leader: Some(leader) } if *leader != next.address => {
@@ -215,11 +211,24 @@ impl Session {
                     self.set_quarantine(key).await;
                     self.dialer.failed();
                 }
-                error if error.is_timeout() => self.dialer.mark_unresponsive(&next.address),
+                SessionError::Superseded { leader } => self.dialer.set_leader_hint(leader.clone()),
                 _ => self.dialer.failed(),
             }
             self.log_error(&next.address, &error);
         }
+    }
+
+    /// Cancel-safe: a request is pending before it is sent, and the next session starts with the whole state.
+    async fn connect_and_serve(&mut self, address: &str, silence: &Silence) -> SessionError {
+        let connection = match self.connect(address, silence).await {
+            Ok(connection) => connection,
+            Err(error) => return error,
+        };
+        self.set_quarantine(None).await;
+        tracing::info!(controller = %address, "session with the leading controller established");
+        self.logged_errors.clear();
+        self.is_established.send_replace(true);
+        self.serve(connection).await
     }
 
     async fn set_quarantine(&mut self, key: Option<KeyId>) {
