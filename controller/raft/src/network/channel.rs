@@ -14,8 +14,9 @@ use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// A member that does not accept the connection within this time is considered unreachable.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member that does not accept the connection within this time is considered unreachable. TCP and TLS
+/// take two round trips, and on a full link each of them can take about a second.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Keepalive interval and timeout. Determines how quickly a connection to a machine that failed silently is
 /// detected as dead.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -144,20 +145,33 @@ mod tests {
         assert!(never_sent(&call(&address).await));
     }
 
-    #[tokio::test]
-    async fn broken_connection_may_have_delivered_the_request() {
+    /// Calls a peer that starts its handshake after `delay`, and hangs up once the request has begun.
+    async fn call_peer_that_hangs_up(delay: Duration) -> Status {
         let authority = CertificateAuthority::generate().unwrap();
         let credentials = Credentials::issue(&authority, &Identity::controller("c1"), &[]).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let mut incoming = Incoming::new(listener, Trust::new(credentials).unwrap());
         let peer = tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            let mut incoming = Incoming::new(listener, Trust::new(credentials).unwrap());
             let mut connection = incoming.next().await.unwrap().unwrap();
             let mut request = [0; 24];
             connection.read_exact(&mut request).await.unwrap();
         });
-        assert!(!never_sent(&call(&address).await));
+        let status = call(&address).await;
+        assert!(peer.is_finished(), "the request did not arrive: {status:?}");
         peer.await.unwrap();
+        status
+    }
+
+    #[tokio::test]
+    async fn broken_connection_may_have_delivered_the_request() {
+        assert!(!never_sent(&call_peer_that_hangs_up(Duration::ZERO).await));
+    }
+
+    #[tokio::test]
+    async fn peer_behind_a_full_link_is_reached() {
+        call_peer_that_hangs_up(Duration::from_millis(1200)).await;
     }
 
     #[tokio::test]
