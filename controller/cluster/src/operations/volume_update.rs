@@ -188,6 +188,16 @@ fn set_min_in_sync(
     wanted: Option<u8>,
 ) -> Result<(Action, Vec<String>)> {
     let min = min_in_sync(wanted, volume.row.replicas.len())?;
+    // Such a minimum would stop a move or a removal for good, and nothing would report that.
+    let (name, staying) = (&volume.name, placement::staying_replicas(volume).len());
+    let is_met = usize::from(min) <= volume.row.in_sync().count();
+    if is_met && min > volume.row.min_in_sync && usize::from(min) > staying {
+        return Err(OperationError::Conflict(Explanation::boxed(
+            format!("cannot set min-in-sync of volume {name} to {min}"),
+            format!("A replica is being moved or removed, which leaves {staying}."),
+            format!("raise both: storctl volume set {name} --replicas {min} --min-in-sync {min}"),
+        )));
+    }
     let action = Action::SetMinInSync(SetMinInSync {
         name: volume.name.clone(),
         expect,
