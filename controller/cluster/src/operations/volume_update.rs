@@ -188,9 +188,10 @@ fn set_min_in_sync(
     wanted: Option<u8>,
 ) -> Result<(Action, Vec<String>)> {
     let min = min_in_sync(wanted, volume.row.replicas.len())?;
-    // Such a minimum would stop a move or a removal for good, and nothing would report that.
     let (name, staying) = (&volume.name, placement::staying_replicas(volume).len());
+    // The catalogue refuses a minimum that is not met, with an error code that clients rely on.
     let is_met = usize::from(min) <= volume.row.in_sync().count();
+    // With a minimum above the replicas that stay, a move or a removal would wait forever without a warning.
     if is_met && min > volume.row.min_in_sync && usize::from(min) > staying {
         return Err(OperationError::Conflict(Explanation::boxed(
             format!("cannot set min-in-sync of volume {name} to {min}"),

@@ -32,7 +32,8 @@ impl Silence {
         self.0.notify_one();
     }
 
-    /// Waits until the controller at `address` is silent and one of the other `controllers` leads. Returns that one.
+    /// Waits until the controller at `address` is silent and one of the other `controllers` leads. Returns the
+    /// leader's address.
     pub(super) async fn successor(
         &self,
         address: &str,
