@@ -42,6 +42,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         target: None,
         has_import: false,
         rolling_back: false,
+        rollback_source: None,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
         ceiling: RateLimits::default(),

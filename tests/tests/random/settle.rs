@@ -127,8 +127,9 @@ impl World {
                     && REPAIRS.iter().any(|verb| line.starts_with(verb))
                     && self.may_need_operator(volume);
                 let is_plain = !line.contains(char::is_uppercase)
-                    && !line.contains("--accept")
-                    && !line.contains("--force");
+                    && !["--accept", "--force", "--undo"]
+                        .iter()
+                        .any(|flag| line.contains(flag));
                 if is_plain && (is_repair || ACKNOWLEDGEMENTS.iter().any(|words| line.contains(words))) {
                     self.step(line)?;
                 }

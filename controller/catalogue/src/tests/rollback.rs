@@ -84,6 +84,18 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
 }
 
 #[tokio::test]
+async fn volume_names_the_snapshot_until_its_rollback_is_complete() {
+    let mut c = with_snapshot().await;
+    let snapshot = snapshot::snapshot(&mut c.conn, of(1, 1)).await.unwrap();
+    let name = snapshot.unwrap().name;
+    assert_eq!(c.run(back(1, 77, &[0, 1])).await, Ok(Outcome::Changed));
+    c.run(observed("s1", 1, 2)).await.unwrap();
+    assert_eq!(c.volume("v1").await.rollback_source, Some(name));
+    c.run(observed("s2", 1, 3)).await.unwrap();
+    assert_eq!(c.volume("v1").await.rollback_source, None);
+}
+
+#[tokio::test]
 async fn rollback_does_not_reuse_ids_of_removed_replicas() {
     let mut c = with_snapshot().await;
     c.run(node("s3", NodeKind::Storage)).await.unwrap();

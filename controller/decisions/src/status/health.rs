@@ -255,11 +255,14 @@ fn degraded_remedy(row: &volume::Volume, volume: &Volume, observed: &Observation
 /// `cause` is the remedy for the cause of an overdue creation. A rollback has a way out even if that cannot be fixed.
 fn creation_remedy(row: &volume::Volume, cause: Option<&str>) -> String {
     if row.rolling_back {
+        let command = match &row.rollback_source {
+            Some(snapshot) => format!("storctl snapshot rollback {}@{snapshot}", row.name),
+            None => format!("storctl snapshot rollback {}@SNAPSHOT", row.name),
+        };
         return format!(
-            "{}, or repeat the rollback, which then skips the failed snapshot replica; to keep the volume's \
-             previous data instead: storctl snapshot rollback {}@SNAPSHOT --undo",
+            "{}, or repeat the rollback, which then skips the failed snapshot replica: {command}; to keep the \
+             volume's previous data instead: {command} --undo",
             cause.unwrap_or("fix the reported error"),
-            row.name
         );
     }
     let general = "fix the reported error, or delete the volume and create it again to get a new placement";

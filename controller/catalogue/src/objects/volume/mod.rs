@@ -91,6 +91,8 @@ pub struct Volume {
     pub format: VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.
     pub rolling_back: bool,
+    /// The name of the snapshot that the rollback's unfinished replicas are created from.
+    pub rollback_source: Option<String>,
     /// Descriptive properties set by users.
     pub properties: BTreeMap<String, String>,
     /// The volume's own I/O rate limits.

@@ -74,6 +74,8 @@ statements! {
         WHERE r.volume = v.id AND p.errors <> '{}' AND p.errors ->> 'errors' > 0) AS pool_errors, \
         v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
+        IIF(v.former IS NULL, NULL, (SELECT n.name FROM replicas r CROSS JOIN snapshots n ON n.id = r.source_snapshot \
+        WHERE r.volume = v.id AND r.phase = 'creating')) AS rollback_source, \
         COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
         COALESCE(v.trash, 'null') AS trash, v.former_names, v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
@@ -208,6 +210,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             pool_errors: json(row, "pool_errors")?,
             snapshot_checks: json(row, "snapshot_checks")?,
             rolling_back: row.try_get("goes_back")?,
+            rollback_source: row.try_get("rollback_source")?,
             properties: json(row, "properties")?,
             pinned_class: optional(row, "pinned_class", from_json)?,
             min_in_sync_policy: MinInSyncPolicy {

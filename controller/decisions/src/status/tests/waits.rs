@@ -67,11 +67,18 @@ fn overdue_attach_names_the_unreachable_replica_address() {
 fn overdue_rollback_keeps_its_way_out() {
     let mut row = detached();
     (row.phase, row.rolling_back) = (VolumePhase::Creating, true);
+    row.rollback_source = Some("monday".to_owned());
     let checks = overdue_status(&row, &Cluster::new()).checks;
     let creating = checks.iter().find(|check| check.code == "VOLUME_CREATING");
+    let remedy = &creating.unwrap().remedy;
+    assert!(remedy.contains("repeat the rollback"), "{remedy}");
     assert!(
-        creating.is_some_and(|check| check.remedy.contains("repeat the rollback")),
-        "{checks:?}"
+        remedy.contains("storctl snapshot rollback db1@monday;"),
+        "{remedy}"
+    );
+    assert!(
+        remedy.ends_with("storctl snapshot rollback db1@monday --undo"),
+        "{remedy}"
     );
 }
 
