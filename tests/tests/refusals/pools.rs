@@ -1,5 +1,6 @@
 //! Directories that are unsuitable for a pool, and pools that run out of space.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -49,7 +50,11 @@ fn fill_up(disk: &Path) -> anyhow::Result<()> {
 
 /// Checks that `pool create` fails with an error that contains all of `expected`, and leaves nothing behind.
 fn check_pool_rejected(cluster: &Cluster, dir: &Path, expected: &[&str]) -> anyhow::Result<()> {
-    let before = fs::read_dir(dir).map(Iterator::count).ok();
+    let entries = || -> Option<BTreeSet<_>> {
+        let found = fs::read_dir(dir).ok()?.flatten();
+        Some(found.map(|entry| entry.file_name()).collect())
+    };
+    let before = entries();
     let dir_text = dir.display().to_string();
     let (exit, stdout, stderr) =
         cluster.storctl(&["pool", "create", "sp02", "--node", "s1", "--dir", &dir_text])?;
@@ -71,12 +76,15 @@ fn check_pool_rejected(cluster: &Cluster, dir: &Path, expected: &[&str]) -> anyh
         Err(Error::NotFound { .. }) => {}
         other => bail!("{dir_text} was rejected, but the pool lookup returned {other:?}"),
     }
-    let after = fs::read_dir(dir).map(Iterator::count).ok();
-    ensure!(
-        before == after,
-        "the number of entries in {dir_text} changed from {before:?} to {after:?}"
-    );
-    Ok(())
+    // The satellite releases the directory after the command has returned, and probes it with temporary files.
+    wait::that(wait::LONG, &format!("{dir_text} is as before"), || {
+        let after = entries();
+        Ok(if after == before {
+            Ok(())
+        } else {
+            Err(format!("its entries changed from {before:?} to {after:?}"))
+        })
+    })
 }
 
 #[test]
