@@ -126,6 +126,8 @@ pub struct Task {
     pub wanted: Option<Arc<Expected>>,
     /// Names of the orphans to remove.
     pub remove: Vec<String>,
+    /// Scan for orphans, however recent the last scan is.
+    pub rescan: bool,
     /// A replica in the pool has failed: test whether the disk still accepts writes.
     pub test_disk: bool,
     /// The extension that the catalogue waits for.
@@ -284,6 +286,7 @@ impl PoolWorker {
             .unwrap_or(u32::MAX)
             .max(1);
         if task.remove.is_empty()
+            && !task.rescan
             && let Some((at, scanned_for, found)) = &self.last_orphan_scan
             && at.elapsed() / scale
                 < if scanned_for == wanted {

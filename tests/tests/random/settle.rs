@@ -67,10 +67,14 @@ impl World {
             }
         })?;
         self.delete_everything()?;
-        if std::mem::take(&mut self.may_have_orphans) {
-            self.insist("pool check --remove")?;
-        }
-        self.until(UNSETTLED, Self::leftover)?;
+        let may_have_orphans = std::mem::take(&mut self.may_have_orphans);
+        self.until(UNSETTLED, |world| {
+            // A node that has just returned may still be scanning its pools.
+            if may_have_orphans {
+                world.insist("pool check --remove")?;
+            }
+            world.leftover()
+        })?;
         (self.model, self.is_degraded, self.is_busy) = (Model::default(), false, false);
         self.damaged_packs.clear();
         self.harmed.clear();

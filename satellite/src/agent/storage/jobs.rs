@@ -26,6 +26,7 @@ impl Storage {
             // The list of a catalogue in recovery may be incomplete.
             wanted: (!self.desired.recovering).then(|| Arc::clone(&self.expected)),
             remove: Vec::new(),
+            rescan: false,
             test_disk: self.has_failed_replica(name),
             extension: self.desired.pool_extensions.get(name).cloned(),
         };
@@ -45,6 +46,7 @@ impl Storage {
         };
         let task = Task {
             remove: std::mem::take(&mut slot.remove),
+            rescan: std::mem::take(&mut slot.rescan),
             ..task
         };
         slot.job_started = Instant::now();

@@ -187,6 +187,8 @@ impl Storage {
                 slot.last = None;
             }
             slot.removing = leaving;
+            // The last scan may have used the state that this node saved before it went offline.
+            slot.rescan = true;
         }
         self.serve();
         self.advance_transfers();

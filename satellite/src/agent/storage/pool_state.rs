@@ -64,6 +64,8 @@ pub(super) struct Slot {
     measured: Option<(Instant, Usage)>,
     /// Names of the orphans that the next job must remove.
     pub(super) remove: Vec<String>,
+    /// The next job must scan for orphans.
+    pub(super) rescan: bool,
     /// What the pool contains beyond the desired state, or `None` before the first scan.
     pub(super) search: Option<Search>,
     pub(super) probe_threads: Arc<Semaphore>,
@@ -87,6 +89,7 @@ impl Slot {
             filling_fast: false,
             measured: None,
             remove: Vec::new(),
+            rescan: false,
             search: None,
             file_check: None,
             probe_threads: Arc::new(Semaphore::new(MAX_PROBE_THREADS)),

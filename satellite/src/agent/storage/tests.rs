@@ -129,6 +129,38 @@ async fn replica_is_not_deleted_while_it_may_still_be_created() {
     assert!(!has_files, "files of the deleted replica remain");
 }
 
+/// A node that was declared lost starts with its saved state, and learns only then what the cluster has given up.
+#[tokio::test]
+async fn first_job_after_a_whole_desired_state_reports_its_orphans() {
+    let directory = TempDir::new_in("/var/tmp").unwrap();
+    let pool = directory.path().join("pool");
+    fs::create_dir(&pool).unwrap();
+    let key = (VolumeId(uuid::Uuid::new_v4()), ReplicaId(1));
+    let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
+    let (done, mut jobs) = mpsc::channel(4);
+    let mut storage = Storage::new(&paths(&directory), "boot", inventory, None, done);
+    let mut orphans_for = async |desired: &Desired| {
+        storage.set(desired);
+        while storage.pools["sp01"].worker.is_none() {
+            storage.handle_job_result(jobs.recv().await.unwrap()).unwrap();
+        }
+        let orphans = storage.pools["sp01"].working().unwrap().orphans.clone();
+        orphans
+            .unwrap()
+            .into_iter()
+            .map(|one| one.name)
+            .collect::<Vec<_>>()
+    };
+
+    let mut state = desired(&pool, key, ReplicaAction::Serve);
+    assert!(orphans_for(&state).await.is_empty());
+    let data = format!("{}/r1.data", key.0);
+    fs::create_dir_all(pool.join(key.0.to_string())).unwrap();
+    fs::write(pool.join(&data), "").unwrap();
+    state.replicas.clear();
+    assert_eq!(orphans_for(&state).await, [data]);
+}
+
 /// Runs jobs and polls until no volume is active. Returns the volumes that the jobs covered.
 async fn settle(storage: &mut Storage, jobs: &mut mpsc::Receiver<JobResult>) -> BTreeSet<VolumeId> {
     let mut covered = BTreeSet::new();
