@@ -291,8 +291,7 @@ commands! {
     /// Creates an empty standby volume.
     CreateMirror(args: Box<mirror::CreateMirror>) => create_mirror(args), since MIRRORS;
     /// Changes the role of volumes.
-    SwitchMirrors(args: mirror::SwitchMirrors)
-        => switch_mirrors(args), since MIRRORS.max(when(args.volumes.iter().any(|one| one.has_conflict), SITES));
+    SwitchMirrors(args: mirror::SwitchMirrors) => switch_mirrors(args), since args.required_version();
     /// Takes the leader's next step for a mirror or a group of them.
     AdvanceMirrors(args: mirror::AdvanceMirrors) => advance_mirrors(args), since args.step.required_version();
     /// Deletes a mirror. Its volume is kept.

@@ -93,6 +93,8 @@ pub const CLUSTER_NAMES: u32 = 25;
 pub const TIMELINE_SCRUBS: u32 = 25;
 /// When a volume is unlocked, its nodes are asked for the snapshot replicas that the catalogue may have missed.
 pub const TIMELINE_SNAPSHOTS: u32 = 25;
+/// A forced promotion and a rejoin take the highest generation from the remote, without waiting for a poll.
+pub const FRESH_GENERATIONS: u32 = 25;
 
 /// `version` if a command uses the feature, and otherwise 0.
 pub(crate) fn when(is_used: bool, version: u32) -> u32 {

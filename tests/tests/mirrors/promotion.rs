@@ -5,10 +5,10 @@ use std::thread;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::MirrorState;
-use stor_tests::cluster::CLIENT;
+use stor_tests::cluster::{CLIENT, Setup};
 use stor_tests::volume::Volume;
 
-use super::site::{Pools, SCHEDULE, Site, mirrored, with_two};
+use super::site::{Pools, SCHEDULE, Site, mirrored, with_sites, with_two};
 use crate::backups::{MIB, fill};
 
 #[test]
@@ -87,6 +87,54 @@ fn two_primaries_are_reported_and_keep_their_data() -> anyhow::Result<()> {
         ensure!(a.export(&kept)? == diverged);
         b.ok(&format!("backup restore {kept} --as diverged"))?;
         b.check("diverged", diverged)
+    })
+}
+
+/// Demotes `db1`, takes that back, writes to it and demotes it again, so that it ends with generation 1.
+fn demote_twice(site: &Site) -> anyhow::Result<()> {
+    site.ok("mirror demote db1 --force")?;
+    site.ok("mirror promote db1")?;
+    fill(Volume::of(site, "db1"), 1, 2)?;
+    site.ok("mirror demote db1 --force").map(drop)
+}
+
+#[test]
+fn forced_promotion_outranks_a_generation_that_no_poll_has_seen() -> anyhow::Result<()> {
+    let setup = Setup::ONE_CONTROLLER.with_timeouts("mirror-poll=3600");
+    with_sites(&["a", "b"], setup, Pools::Host, &|sites| {
+        let (a, b) = (&sites[0], &sites[1]);
+        mirrored(a, b, 4)?;
+        demote_twice(a)?;
+        b.ok("mirror promote db1 --force --yes")?;
+        let mirror = b.wait_state("db1", MirrorState::Primary)?;
+        ensure!(mirror.generation == 2, "{mirror:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn demoted_primary_rejoins_a_rival_of_the_same_generation() -> anyhow::Result<()> {
+    with_two(Pools::Host, |a, b| {
+        mirrored(a, b, 4)?;
+        b.relay.set_cut(true);
+        demote_twice(a)?;
+        b.ok("mirror promote db1 --force --yes")?;
+        b.relay.set_cut(false);
+        b.wait_announced("db1")?;
+        b.wait_check("MIRROR_CONFLICT")?;
+
+        let diverged = a.digest("db1")?;
+        a.ok("mirror rejoin db1 --yes --timeout 90s")?;
+        let kept = a.wait_state("db1", MirrorState::Standby)?.diverged_snapshot;
+        ensure!(
+            a.export(&format!(
+                "db1@{}",
+                kept.context("no snapshot of the diverged data")?
+            ))? == diverged
+        );
+        a.check("db1", b.digest("db1")?)?;
+        a.wait_healthy()?;
+        b.wait_healthy()
     })
 }
 

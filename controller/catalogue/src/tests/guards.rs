@@ -108,7 +108,7 @@ fn commands(revision: u64) -> Vec<(&'static str, Action)> {
 /// The commands of mirrors, each with the mirror that it needs.
 #[rustfmt::skip]
 fn mirror_commands() -> Vec<(&'static str, Action, Mirror)> {
-    let volumes = vec![SwitchedVolume { name: "v1".into(), remote: "r".into(), rollback: None, has_conflict: false }];
+    let volumes = vec![SwitchedVolume { name: "v1".into(), remote: "r".into(), rollback: None, has_conflict: false, generation: None }];
     let switch = |switch| Action::SwitchMirrors(SwitchMirrors { id: Uuid::nil(), switch, volumes: volumes.clone() });
     let step = |step| Action::AdvanceMirrors(AdvanceMirrors { mirrors: vec![(id(1), 0)], step });
     let (mut aside, mut demoted) = (Mirror::default(), Mirror::default());

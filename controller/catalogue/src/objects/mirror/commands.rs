@@ -5,7 +5,7 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use super::Configuration;
-use crate::feature_version::{MIRRORS, SITES};
+use crate::feature_version::{FRESH_GENERATIONS, MIRRORS, SITES, when};
 use crate::objects::backup::InPlace;
 use crate::objects::schedule::StoredScheduleSpec;
 use crate::objects::snapshot::RollBack;
@@ -33,6 +33,15 @@ pub struct SwitchMirrors {
     pub switch: Switch,
     /// The volumes, each at most once.
     pub volumes: Vec<SwitchedVolume>,
+}
+
+impl SwitchMirrors {
+    pub(crate) fn required_version(&self) -> u32 {
+        let any = |uses: fn(&SwitchedVolume) -> bool| self.volumes.iter().any(uses);
+        MIRRORS
+            .max(when(any(|one| one.has_conflict), SITES))
+            .max(when(any(|one| one.generation.is_some()), FRESH_GENERATIONS))
+    }
 }
 
 /// A change of role.
@@ -78,6 +87,9 @@ pub struct SwitchedVolume {
     /// For a rejoin: the request has found a conflict that no poll has recorded yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_conflict: bool,
+    /// For a forced promotion or a rejoin: the highest generation, if the request has read the remote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u32>,
 }
 
 /// The arguments of [`crate::Action::AdvanceMirrors`].

@@ -53,6 +53,7 @@ impl Apply<'_> {
             });
             for (mut mirror, volume, entry) in due {
                 mirror.remote.clone_from(&entry.remote);
+                mirror.findings.generation = mirror.findings.generation.max(entry.generation.unwrap_or(0));
                 self.switch(&mut mirror, &volume, entry, request).await?;
                 mirror.marker_group = group.clone().filter(|_| mirror.is_demoting());
                 (mirror.is_deleted, mirror.since, mirror.findings.conflict) = (false, self.index, None);
@@ -98,7 +99,9 @@ impl Apply<'_> {
                 "follows another primary, and keeps its diverged data as a snapshot",
             ),
         };
-        if !mirror.follows() || marker != Marker::Abandoned {
+        // No standby follows a rival of the same generation until this cluster has abandoned its own branch.
+        let is_tied = entry.generation.is_some() && mirror.handover().is_some();
+        if !mirror.follows() || marker != Marker::Abandoned || is_tied {
             self.stop_mirror(mirror).await?;
             (mirror.is_primary, mirror.lineage.marker) = (false, Some(marker));
         } else if let Some(point) = &mut mirror.applied {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use stor_backup::site::{Exchange, Membership, Site};
 use stor_catalogue::cluster_name::Clusters;
-use stor_catalogue::feature_version::SITES;
+use stor_catalogue::feature_version::{FRESH_GENERATIONS, SITES};
 use stor_catalogue::mirror::{self, Mirror, MirrorGroup};
 use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::schedule::{self, Schedule};
@@ -33,6 +33,8 @@ pub(crate) struct Local {
     pub(crate) remotes: Vec<(Remote, Vec<Membership>)>,
     /// Whether groups can be recorded.
     pub(crate) has_sites: bool,
+    /// Whether a change of role can record the generation that it has found in the remote.
+    pub(crate) has_fresh_generations: bool,
     /// Whether a name has passed to another volume, and may thus have left a standby behind.
     pub(crate) has_successions: bool,
 }
@@ -40,12 +42,14 @@ pub(crate) struct Local {
 impl Local {
     pub(crate) fn load(view: &mut ReadView) -> Loading<'_, Self> {
         Box::pin(async move {
+            let version = cluster::feature_version(view.rows()).await?;
             let mut local = Self {
                 clusters: Clusters::load(view.rows()).await?,
                 mirrors: mirror::with_volumes(view.rows()).await?,
                 recorded: mirror::groups(view.rows()).await?,
                 remotes: Vec::new(),
-                has_sites: cluster::feature_version(view.rows()).await? >= SITES,
+                has_sites: version >= SITES,
+                has_fresh_generations: version >= FRESH_GENERATIONS,
                 has_successions: !protection::successions(view.rows()).await?.is_empty(),
             };
             let schedules = schedule::schedules(view.rows()).await?;

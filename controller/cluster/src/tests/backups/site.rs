@@ -176,6 +176,7 @@ impl Site {
                 remote: "r".into(),
                 rollback,
                 has_conflict: false,
+                generation: None,
             });
         }
         let command = SwitchMirrors {

@@ -150,6 +150,9 @@ impl Draft<'_> {
     fn check_history(&mut self, mut entry: Entry, records: &[Record]) {
         let (clusters, name) = (&self.local.clusters, &entry.volume.name);
         let own = entry.mirror.own_tip(clusters.own);
+        if self.local.has_fresh_generations && matches!(self.switch, Switch::Force | Switch::Rejoin) {
+            entry.argument.generation = Some(findings(&entry.mirror, Ok(records), clusters).generation);
+        }
         let (obstacle, remedy) = match self.switch {
             Switch::Demote(_) => (newer_rival(&own, records, clusters), RIVAL_REMEDY),
             Switch::Promote if entry.mirror.is_primary => {

@@ -163,7 +163,8 @@ impl<'a> Draft<'a> {
         if switch == Switch::Force {
             // An engine may have started during the wait for the remote.
             for entry in &mut self.entries {
-                entry.argument = argument(&mut view, switch, &entry.mirror, &entry.volume.name).await?;
+                let current = argument(&mut view, switch, &entry.mirror, &entry.volume.name).await?;
+                entry.argument.rollback = current.rollback;
             }
         }
         let mut planner = Planner::load(view.rows()).await?;
@@ -310,6 +311,7 @@ async fn argument(
         remote: mirror.remote.clone(),
         rollback: None,
         has_conflict: false,
+        generation: None,
     };
     if let Some(point) = mirror.applied.as_ref().filter(|_| switch == Switch::Force) {
         let volume = require_volume(view, name).await?;
